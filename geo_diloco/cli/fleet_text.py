@@ -18,7 +18,9 @@ from geo_diloco.training.planning.capacity import (
     ServerPlan,
 )
 from geo_diloco.training.planning.recipe import STUDIED_INTERVAL_MAX, Recipe
+from geo_diloco.tuning.fitting import with_schedule
 from geo_diloco.tuning.links import FleetLinks
+from geo_diloco.tuning.quality import FACTOR_MAX, shape_of
 from geo_diloco.tuning.schedule import best_schedule, closing_s
 from geo_diloco.tuning.sharing import MERGES_ENOUGH, STEPS_ENOUGH, is_short
 
@@ -31,6 +33,7 @@ HOME_DOWN_MBIT = 100
 """The links that estimates assume unless flags describe them."""
 _FLEET_SIZES = (1, 2, 4, 8)
 _HOUR_S = 3600
+_SHORTFALL_MIN = 1.05
 _STEP_FACTOR_MAX = 64
 """Steps that are longer by more than this factor are not suggested."""
 
@@ -50,16 +53,23 @@ def assumed_links(server_mbit: float | None, uplink_mbit: float | None) -> Fleet
 class _Estimate(NamedTuple):
     seconds: float
     merges: float
-    """How often each weight is merged before the closing rounds."""
+    """How often each weight is merged within the manifest's budget, before the closing rounds."""
     relayed_bytes: float
+    token_factor: float
+    """The multiple of one machine's tokens that these learners need for its quality. Only a fine-tune has one."""
 
 
 def _estimate(recipe: Recipe, step_seconds: float, links: FleetLinks) -> _Estimate:
-    job, steps = recipe.job(links.learners, step_seconds)
+    rules = recipe.adaptive_manifest().rules()
+    job, plan = recipe.job(links.learners, step_seconds)
     schedule = best_schedule(job, links)
-    merges = steps / schedule.interval_steps
-    relayed_bytes = links.learners * max(1.0, merges) * sum(map(job.num_bytes, job.codecs(schedule)))
-    return _Estimate(steps * job.step_s + closing_s(job, links, schedule), merges, relayed_bytes)
+    shape = shape_of(rules, with_schedule(plan, schedule, rules), [1.0] * links.learners, plan.step_samples)
+    factor = shape.token_factor if recipe.is_fine_tune else 1.0
+    steps = shape.steps / shape.widening * (1.0 if recipe.has_own_budget else min(FACTOR_MAX, factor))
+    merges = shape.steps / shape.widening / schedule.interval_steps
+    sweeps = max(1.0, steps / schedule.interval_steps)
+    relayed_bytes = links.learners * sweeps * sum(map(job.num_bytes, job.codecs(schedule)))
+    return _Estimate(steps * job.step_s + closing_s(job, links, schedule), merges, relayed_bytes, factor)
 
 
 def time_lines(recipe: Recipe, step_seconds: float | None, links: FleetLinks) -> list[str]:
@@ -71,19 +81,31 @@ def time_lines(recipe: Recipe, step_seconds: float | None, links: FleetLinks) ->
     lines = [f"time at best: {', '.join(times)} learners, at {origin}{seconds:g} s per step."]
     if recipe.guess_seconds(1, seconds) < ALONE_SECONDS_MAX:
         lines.append("One machine would do: this run is over about as soon as others have joined it.")
-    elif recipe.is_fine_tune and is_short(recipe.manifest.rules(), _FLEET_SIZES[-1]):
-        useful = recipe.manifest.data.batch_size
-        limit = f"With more than {_count(useful, 'learner')}, each takes fewer steps, and the loss is higher."
-        lines.append(f"The learners split each step among them. {limit}" if useful > 1 else limit)
     most = _FLEET_SIZES[-1]
+    expected = recipe.learners if recipe.learners > 1 else most
+    factor = _estimate(recipe, seconds, replace(links, learners=expected)).token_factor
+    if recipe.has_own_budget:
+        lines += shortfall_lines(f"{expected:,} learners", recipe.manifest.stop.tokens / recipe.corpus_tokens, factor)
+    elif factor > FACTOR_MAX:
+        lines.append(f"The run is too short for {expected:,} learners on such links, so some of them would rest.")
     relayed = round(estimates[most].merges)
     direct = round(_estimate(recipe, seconds, replace(links, learners=most, has_cache=False)).merges)
     if direct < min(relayed, MERGES_ENOUGH):
         lines.append(
             f"The founder's uplink of {8 * links.server_up / 1e6:g} Mbit/s lets {most} learners merge "
-            f"{_count(direct, 'time')}, or {relayed} with a relay. More merges give a lower loss."
+            f"{_count(direct, 'time')}, or {relayed} with a relay. More merges teach more from each token."
         )
     return lines
+
+
+def shortfall_lines(fleet: str, epochs: float, factor: float) -> list[str]:
+    """Say what a budget that the owner has set is likely to cost a fleet that needs `factor` times the tokens."""
+    if factor < _SHORTFALL_MIN:
+        return []
+    return [
+        f"note: {fleet} are likely to learn only as much from {epochs:.2g} epochs as one machine does from "
+        f"{epochs / factor:.2g}. `--epochs {round(epochs * factor, 2):.2g}` makes up for that."
+    ]
 
 
 def evaluation_lines(recipe: Recipe) -> list[str]:
@@ -194,7 +216,8 @@ def _budget_lines(plan: ServerPlan) -> list[str]:
     steps, joining = plan.recipe.steps_per_learner, plan.joining_seconds()
     seconds = steps * plan.step_seconds
     if plan.recipe.is_fine_tune:
-        steps *= min(plan.recipe.learners, plan.recipe.manifest.data.batch_size) if steps < STEPS_ENOUGH else 1
+        parts = plan.recipe.manifest.rules().tokens_per_step // plan.recipe.smallest_step
+        steps *= min(plan.recipe.learners, parts) if steps < STEPS_ENOUGH else 1
     lines = [f"budget: each learner takes about {_count(steps, 'step')}, in {duration_text(seconds)}."]
     if steps < STEPS_MIN // 2:
         lines.append("warning: that is too few steps to train well. Use fewer learners, more data or more --epochs.")

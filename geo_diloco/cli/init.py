@@ -135,7 +135,7 @@ def init(
     uplink: UplinkFlag = None,
     step_seconds: StepSecondsFlag = None,
     weight: WeightFlag = None,
-    epochs: Annotated[float | None, typer.Option(help="Passes over the data, by all learners together.")] = None,
+    epochs: Annotated[float | None, typer.Option(help="Exact passes over the data, by all learners together.")] = None,
     learning_rate: Annotated[float | None, typer.Option(help="Peak learning rate. [default: from the model]")] = None,
     sequence_length: Annotated[int | None, typer.Option(help="Tokens per sequence. [default: from the data]")] = None,
     messages_field: Annotated[str | None, typer.Option(help="Column that holds a list of messages.")] = None,
@@ -346,7 +346,7 @@ def _fitted_manifest(
     return text, "\n".join(lines) + f"\n\n{links}"
 
 
-def private_planner(command: InitCommand, *, is_alone: bool) -> Callable[[bool], tuple[Recipe, RunManifest]]:
+def private_planner(command: InitCommand) -> Callable[[bool], tuple[Recipe, RunManifest]]:
     """Check the flags of a run with a model and a corpus. Raises ConfigError.
 
     The result takes whether the learners have GPUs, and returns the recipe and the manifest of a private run.
@@ -360,12 +360,10 @@ def private_planner(command: InitCommand, *, is_alone: bool) -> Callable[[bool],
 
     def plan(on_gpu: bool) -> tuple[Recipe, RunManifest]:
         from geo_diloco.config import manifest_from_toml
-        from geo_diloco.training.planning.recipe import to_toml
 
-        recipe = _choose_recipe(model, command, wishes, on_gpu, fleet)[0]
-        recipe = recipe.for_one_machine() if is_alone else recipe
-        manifest = manifest_from_toml(_with_distinct_name(to_toml(recipe)), source="finetune")
-        return recipe, replace(manifest, admission="token", outer=recipe.manifest.outer)
+        recipe, text, _ = _choose_recipe(model, command, wishes, on_gpu, fleet)
+        manifest = manifest_from_toml(_with_distinct_name(text), source="finetune")
+        return recipe, replace(manifest, admission="token")
 
     return plan
 
@@ -512,9 +510,12 @@ def _link_summary(recipe: Recipe, fleet: _FleetFlags, step_seconds: float) -> st
 
 def _summary_lines(recipe: Recipe, *, private: bool) -> list[str]:
     from geo_diloco.training.planning.manifest_text import epochs_text
+    from geo_diloco.tuning.quality import FACTOR_MAX
 
     manifest = recipe.manifest
     budget = f"the run stops after {manifest.stop.tokens:,} tokens"
+    if recipe.is_fine_tune and not recipe.has_own_budget:
+        budget += f" (a fleet trains up to {FACTOR_MAX:g} times as many)"
     epochs = epochs_text(manifest.stop.tokens / recipe.corpus_tokens)
     step = f"{manifest.data.batch_size} x {manifest.data.sequence_length} tokens"
     lines = [

@@ -491,6 +491,8 @@ class AdaptiveSpec:
     merge: MergeRule | None = _adaptive("sync")  # noqa: RUF009
     eta: float | None = _adaptive("outer")
     mu: float | None = _adaptive("outer")
+    tokens: int | None = _adaptive("stop")
+    """One machine's budget, which a fleet lengthens. `start` replaces it by `BUDGET_ASSET`."""
     codec_up: DenseCodecName | None = _adaptive("")  # noqa: RUF009
     codec_down: DenseCodecName | None = _adaptive("")  # noqa: RUF009
     """The names of the manifest's codecs, which the run replaces by `sparse` while its links are too slow for them."""
@@ -504,6 +506,9 @@ class AdaptiveSpec:
         """Whether nothing adapts but the interval and the codecs, which then follow the links alone."""
         return {"interval_steps", "codec_up", "codec_down"}.issuperset(self.names())
 
+
+BUDGET_ASSET = "plan/adaptive-budget"
+"""Marks a founded run whose budget adapts. Releases before 0.13.0 could not parse a key that says so."""
 
 ADAPTIVE_SECTIONS: dict[str, str] = {
     each.name: each.metadata["section"] for each in dataclasses.fields(AdaptiveSpec) if each.metadata["section"]
@@ -607,6 +612,7 @@ class RunManifest:
             codec_up_choices=self.codec_up_choices,
             codec_down=self.codec_down,
             adaptive=self._still_adaptive(),
+            keeps_quality=self.script is None and self.adaptive is not None and self.adaptive.mu is not None,
             script=self.script,
             ends_with_scripts=self.data.own == "script",
         )
@@ -618,6 +624,8 @@ class RunManifest:
         values = {name: getattr(getattr(self, section), name) for name, section in ADAPTIVE_SECTIONS.items()}
         values |= {"codec_up": self.codec_up.name, "codec_down": self.codec_down.name}
         kept = {name: values[name] for name in self.adaptive.names() if values[name] == getattr(self.adaptive, name)}
+        if any(asset.name == BUDGET_ASSET for asset in self.assets):
+            kept["tokens"] = self.stop.tokens
         return AdaptiveSpec(**kept) if kept else None
 
 
@@ -645,6 +653,8 @@ class RunRules:
     """The inner optimizer's settings. The core only forwards amendments of them to the learners."""
     adaptive: AdaptiveSpec | None = field(default=None, metadata=OPTIONAL, repr=False)
     """The settings that the syncer plans, with the manifest's values. None if all are fixed."""
+    keeps_quality: bool = field(default=False, metadata=OPTIONAL, repr=False)
+    """The manifest describes one machine's fine-tune, whose quality the plan keeps. `adaptive.mu` says so."""
     script: ScriptSpec | None = field(default=None, metadata=OPTIONAL, repr=False)
     ends_with_scripts: bool = field(default=False, metadata=OPTIONAL, repr=False)
     """The learners' scripts bring the data, so the run is over when they are."""

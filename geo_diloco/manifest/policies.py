@@ -102,6 +102,11 @@ class Policies:
     closes_stuck_rounds: bool = _since(8)
     """A round with only late work does not wait for ever for a learner that delivers only to other fragments."""
 
+    bounds_lead: bool = _since(9)
+    """In a run with a budget, a learner's limit lets it train only a little beyond its last report."""
+    closes_scripts_plainly: bool = _since(9)
+    """A script run's closing rounds have no outer momentum, even if no plan came in time to end it."""
+
 
 _FIRST_REVISIONS: dict[str, int] = {each.name: each.metadata["since"] for each in fields(Policies)}
 

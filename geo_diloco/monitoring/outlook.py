@@ -11,7 +11,7 @@ from geo_diloco.common.observability import printable
 from geo_diloco.common.wording import text_of
 from geo_diloco.protocol.metrics import NAME_CHARACTERS_MAX, cost_trend
 from geo_diloco.protocol.reasons import Why
-from geo_diloco.runtime.wire.status import ElectionInfo, ReportedInfo, RunStatus
+from geo_diloco.runtime.wire.status import ElectionInfo, ReportedInfo, RunStatus, SetbacksInfo
 
 IMPROVING = 0.001
 RISING = 0.02
@@ -45,6 +45,18 @@ def duration_text(seconds: float) -> str:
     if seconds < 5400:
         return f"{seconds / 60:.0f} min"
     return f"{seconds / 3600:.1f} h" if seconds < 48 * 3600 else f"{seconds / 86400:.1f} days"
+
+
+def setback_lines(setbacks: SetbacksInfo | None) -> list[str]:
+    """Name a run's outages and the work that it ended without."""
+    lines = []
+    if setbacks is not None and setbacks.outage_s:
+        duration = duration_text(setbacks.outage_s)
+        lines.append(f"The run had an outage: machines were out of touch for {duration} in all.")
+    if setbacks is not None and setbacks.missing_learners:
+        who = f"{setbacks.missing_learners} learner{'s' * (setbacks.missing_learners != 1)}"
+        lines.append(f"The model lacks {setbacks.missing_share:.1%} of the training, which {who} did not deliver.")
+    return lines
 
 
 def rate_text(per_s: float) -> str:

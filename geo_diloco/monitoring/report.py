@@ -17,7 +17,7 @@ Verdict = Literal["good", "learned_little", "undertrained", "got_worse", "overfi
 LITTLE_SHARE = {True: 0.1, False: 0.02}
 """A model has learned little if its loss fell by less than this share: on chats, and on text."""
 RATE_FACTOR_MAX = 100
-RATE_MAX = {True: 5e-4, False: 5e-5}
+RATE_MAX = {True: 1e-3, False: 5e-5}
 """The highest rate to advise: for an adapter, and for all weights."""
 RISE_SHARE = 0.1
 RISE_MIN = 0.05

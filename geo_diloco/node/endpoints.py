@@ -31,6 +31,7 @@ from geo_diloco.node.services.activity import ActivityMeter
 from geo_diloco.node.services.compaction import Compactor
 from geo_diloco.node.services.history import TrainingHistory, learning_rate
 from geo_diloco.node.services.locator import PeerLocator, directory_status
+from geo_diloco.node.services.progress import ProgressLogger
 from geo_diloco.node.services.snapshots import SnapshotKeeper
 from geo_diloco.node.startup.contacts import ContactBook
 from geo_diloco.protocol.chain.ledger import SERIES_MAX
@@ -70,6 +71,7 @@ class ServedNode(Protocol):
     compactor: Compactor
     keeper: SnapshotKeeper
     meter: ActivityMeter
+    progress: ProgressLogger
     backups: BackupScheduler | None
 
 
@@ -284,6 +286,7 @@ class Endpoints:
             epoch=epoch_of(status.tokens_total, self._epoch_tokens),
             commit_ages=node.meter.commit_ages(now / 1000),
             activity=activity,
+            setbacks=node.progress.setbacks.info(status),
             throughput=node.meter.throughput(now / 1000),
             connected=node.core.serves or node.reconnector.connection != 0,
             disk_full=why,

@@ -555,6 +555,7 @@ class PeerMachine:
             training=None if self._learner is None else self._learner.training_status(),
             election=self.election.status(now),
             damage=damage and replace(damage, has_state=self.serves),
+            missing_work=None if self._syncer is None else self._syncer.missing_work,
         )
 
     def tokens(self) -> tuple[FragmentTokens, ...]:

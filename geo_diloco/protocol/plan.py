@@ -36,7 +36,7 @@ class DeclaredWork:
 
 
 class OwnBatch(NamedTuple):
-    """The batch size of a learner that is faster or slower than the others."""
+    """The step of a learner that is faster or slower than the others."""
 
     peer: PeerId
     batch_size: int
@@ -49,6 +49,10 @@ class FleetPlan:
     batch_size: int
     """The sequences in one step of each learner that `own_batches` does not list."""
     own_batches: tuple[OwnBatch, ...]
+    """A fine-tune with `step_samples` lists each of these learners twice: in sequences, and then in tokens.
+
+    Releases before 0.13.0 read only the first. A learner whose step is 0 rests.
+    """
     learning_rate: float
     betas: tuple[float, float]
     warmup_steps: int
@@ -58,15 +62,32 @@ class FleetPlan:
     eta: float
     mu: float | None = field(default=None, metadata=OPTIONAL, repr=False)
     budget: int = field(default=0, metadata=OPTIONAL, repr=False)
-    """A script run's `stop.tokens`; 0 if no learner has declared it, or if the manifest sets it."""
+    """`stop.tokens` of a script run, or of a run whose budget adapts; 0 keeps the manifest's."""
     step_samples: int = field(default=0, metadata=OPTIONAL, repr=False)
-    """The samples in a step of a script run's median learner; 0 if unknown."""
+    """The samples in a step of a script run's median learner, or a fine-tune's `batch_size` in tokens; 0 if unknown."""
     is_sparse_up: bool = field(default=False, metadata=OPTIONAL, repr=False)
     is_sparse_down: bool = field(default=False, metadata=OPTIONAL, repr=False)
     """Whether the contributions, and the updates, use `PLANNED_CODEC` instead of the manifest's codec."""
 
     def batch_size_of(self, peer: PeerId) -> int:
         return next((each.batch_size for each in self.own_batches if each.peer == peer), self.batch_size)
+
+    @property
+    def own_tokens(self) -> dict[PeerId, int]:
+        """The steps of the listed learners that train. Requires a fine-tune's plan with `step_samples`."""
+        return {each.peer: each.batch_size for each in self.own_batches if each.batch_size}
+
+    def step_tokens_of(self, peer: PeerId) -> int:
+        return self.own_tokens.get(peer, self.step_samples)
+
+    @property
+    def resting(self) -> frozenset[PeerId]:
+        """The learners that would not bring the run's end nearer."""
+        return frozenset(each.peer for each in self.own_batches if each.batch_size == 0)
+
+
+def has_adaptive_budget(rules: RunRules) -> bool:
+    return rules.keeps_quality and rules.adaptive is not None and bool(rules.adaptive.tokens)
 
 
 def closing_codec(codec: CodecSpec) -> CodecSpec:
@@ -90,13 +111,14 @@ def rules_with_plan(rules: RunRules, plan: FleetPlan | None) -> RunRules:
     """Return the manifest's `rules` with the plan's value for each adaptive setting but the batch size."""
     if rules.script is not None:
         rules = replace(rules, tokens_per_step=0 if plan is None else plan.step_samples)
-        if plan is not None and plan.budget:
-            rules = replace(rules, stop=replace(rules.stop, tokens=plan.budget))
+    plans_budget = rules.script is not None or has_adaptive_budget(rules)
+    if plans_budget and plan is not None and plan.budget:
+        rules = replace(rules, stop=replace(rules.stop, tokens=plan.budget))
     if plan is None or rules.adaptive is None:
         return rules
     plan = replace(plan, interval_steps=max(rules.sync.overlap_steps + 1, plan.interval_steps))
     for name in rules.adaptive.names():
-        if name != "batch_size" and name in ADAPTIVE_SECTIONS and getattr(plan, name) is not None:
+        if name not in ("batch_size", "tokens") and name in ADAPTIVE_SECTIONS and getattr(plan, name) is not None:
             section = ADAPTIVE_SECTIONS[name]
             rules = replace(rules, **{section: replace(getattr(rules, section), **{name: getattr(plan, name)})})
     return _with_planned_codecs(rules, plan)
@@ -120,3 +142,10 @@ def planned_batch_size(rules: RunRules, plan: FleetPlan | None, peer: PeerId) ->
     if plan is None or rules.adaptive is None or rules.adaptive.batch_size is None:
         return None
     return max(1, min(rules.adaptive.batch_size, plan.batch_size_of(peer)))
+
+
+def planned_step_tokens(rules: RunRules, plan: FleetPlan | None, peer: PeerId) -> int | None:
+    """Return the tokens that a learner should take in a step, or None if the plan counts only whole sequences."""
+    if plan is None or planned_batch_size(rules, plan, peer) is None or not (rules.keeps_quality and plan.step_samples):
+        return None
+    return max(1, min(rules.tokens_per_step, plan.step_tokens_of(peer)))

@@ -118,6 +118,16 @@ class LearnerStatus:
     """Why the learner misses merges, if it is behind or too far away."""
     step_tokens: int = 0
     """The tokens in each of its latest steps; 0 if unknown."""
+    said_goodbye: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class MissingWork:
+    """Work that learners have reported, and that was never merged."""
+
+    share: float
+    """Of all that was trained."""
+    learners: int
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -142,6 +152,8 @@ class TrainingStatus:
     loss: float | None
     final_value: float | None = None
     """The selected metric, if the script has reported it since the run's end."""
+    is_waiting: bool = False
+    """Whether it stands at its limit."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -264,3 +276,5 @@ class PeerStatus:
     """On a learner: its own totals."""
     election: ElectionStatus | None = None
     damage: Damage | None = None
+    missing_work: MissingWork | None = None
+    """On the syncer that has finished the run."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from itertools import product
-from math import ceil
+from math import ceil, inf
 from typing import NamedTuple
 
 from geo_diloco.manifest import CodecSpec
@@ -52,6 +52,8 @@ class Job:
     is_interval_fixed: bool = False
     lets_learners_thin: bool = False
     """Whether slow uplinks are left to the learners' own choice of codec."""
+    overhead_steps_max: float = inf
+    """The longest interval that saving the learners' time can justify."""
     merge_s: float = 0.0
     """The servers' time for merging every fragment once."""
 
@@ -99,7 +101,8 @@ def schedule_with(job: Job, links: FleetLinks, up: CodecSpec, down: CodecSpec) -
         _Need(download.seconds / LOAD_MAX, "downlinks", download.is_at_servers),
         _Need(job.merge_s / LOAD_MAX, "merging", True),
     ]
-    wishes = [*loads, _Need(round_s / ROUND_SHARE_MAX, "latency"), _Need(overhead_s / OVERHEAD_MAX, "overhead")]
+    overhead = _Need(min(overhead_s / OVERHEAD_MAX, job.overhead_steps_max * job.step_s), "overhead")
+    wishes = [*loads, _Need(round_s / ROUND_SHARE_MAX, "latency"), overhead]
     usual_s = job.usual_steps * job.step_s
     needs = [_Need(job.preferred_steps * job.step_s, None)]
     needs += [each._replace(sweep_s=min(each.sweep_s, usual_s)) for each in sorted(wishes, key=_seconds, reverse=True)]
@@ -111,10 +114,15 @@ def schedule_with(job: Job, links: FleetLinks, up: CodecSpec, down: CodecSpec) -
     steps = min(INTERVAL_MAX, ceil(round(need.sweep_s / job.step_s, 6)))
     is_sparse_up = up != job.ups[0]
     is_sparse_down = down != job.downs[0]
-    cost = steps * (SPARSE_UP_COST if is_sparse_up else 1) * (SPARSE_DOWN_COST if is_sparse_down else 1)
+    cost = steps * codec_cost(is_sparse_up=is_sparse_up, is_sparse_down=is_sparse_down)
     if job.is_interval_fixed:
         return Schedule(job.preferred_steps, None, need.is_at_servers, is_sparse_up, is_sparse_down, cost)
     return Schedule(steps, need.limit, need.is_at_servers, is_sparse_up, is_sparse_down, cost)
+
+
+def codec_cost(*, is_sparse_up: bool, is_sparse_down: bool) -> float:
+    """Return the dense interval that ends at the same loss, over the real one."""
+    return (SPARSE_UP_COST if is_sparse_up else 1) * (SPARSE_DOWN_COST if is_sparse_down else 1)
 
 
 def closing_s(job: Job, links: FleetLinks, schedule: Schedule) -> float:

@@ -18,14 +18,21 @@ GAIN_LEARNERS_MAX = 8
 """The learning rate and the momentum follow the number of learners up to this many."""
 SCRIPT_GAIN_MAX = 4
 """The same limit for a script run."""
+SCRIPT_MERGES_MIN = 8
+"""Outer momentum needs this many merges, and a script run has no longer budget to make up for fewer."""
 SCRIPT_SETTLING_SHARE = 0.15
 """The last part of a script run, which has no outer momentum."""
 
 
+def own_budget(rules: RunRules) -> int:
+    """Return the token budget before a plan has lengthened it; 0 if the run has none."""
+    return (rules.adaptive and rules.adaptive.tokens) or rules.stop.tokens
+
+
 def total_steps(rules: RunRules) -> float:
-    """Return the full steps in the token budget; infinite if the run has none."""
+    """Return the full steps in `own_budget`; infinite if the run has none."""
     has_budget = rules.stop.tokens > 0 and rules.tokens_per_step > 0
-    return rules.stop.tokens / rules.tokens_per_step if has_budget else float("inf")
+    return own_budget(rules) / rules.tokens_per_step if has_budget else float("inf")
 
 
 def is_shared(rules: RunRules, learners: float) -> bool:

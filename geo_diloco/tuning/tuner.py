@@ -7,7 +7,7 @@ links, because updates would pile up. Any other change must be wanted for a whil
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from math import inf
 from statistics import fmean, median_high, median_low
@@ -18,10 +18,11 @@ from geo_diloco.protocol.peer import PeerMachine
 from geo_diloco.protocol.plan import SAMPLES_MAX, FleetPlan, rules_with_plan
 from geo_diloco.protocol.syncer.fleet import FleetView, LearnerView
 from geo_diloco.protocol.syncer.pacing import SWEEP_COMMITS_MIN
-from geo_diloco.tuning.fitting import TOLERANCE, fitted, job_of, manifest_plan
+from geo_diloco.tuning.budget import BudgetKeeper
+from geo_diloco.tuning.fitting import TOLERANCE, fitted, job_of, manifest_plan, with_resting, with_schedule
 from geo_diloco.tuning.links import FleetLinks
 from geo_diloco.tuning.schedule import Job, Schedule, best_schedule, schedule_with
-from geo_diloco.tuning.sharing import is_settling
+from geo_diloco.tuning.sharing import is_settling, is_short
 
 REVIEW_MS = 500
 SETTLE_MS = 5_000
@@ -31,6 +32,7 @@ SPEED_FACTOR = 4
 SPEED_SMOOTHING = 0.1
 """The weight of the newest report in a learner's speed, at each review."""
 STEP_SAMPLES = 16
+RECENT_STEP_SAMPLES = 4
 OWN_BATCHES_MAX = 64
 """In a larger fleet, all learners take steps of one size."""
 LENGTHEN_ABOVE = 1.25
@@ -38,6 +40,10 @@ SHORTEN_BELOW = 0.7
 """The interval changes only if the wanted one is outside these multiples of it."""
 CODEC_GAIN = 0.9
 """The codecs change only if that lowers the schedule's cost to this fraction."""
+FIRST_INTERVAL_FACTOR = 2
+"""A fine-tune's interval is this many times the preferred one until its links are measured."""
+GROWTH_MAX = 2
+"""After the first sweep, a fine-tune's interval grows by at most this factor in each."""
 PATIENCE_MAX = 64
 """The most sweeps for which more traffic must be wanted. The number doubles whenever such a change had to be undone."""
 
@@ -87,6 +93,9 @@ class _TermTuner:
         """The median learner's tokens per step, at the last reviews."""
         self._planned_for: frozenset[PeerId] = frozenset()
         self._patience = _Patience()
+        self._sweep = 0
+        self._interval_max = inf
+        self._budget = BudgetKeeper(fleet, MonoMs(self._settled_at))
 
     @property
     def num_learners(self) -> int:
@@ -99,11 +108,30 @@ class _TermTuner:
         if (sized := _with_workload(current, fleet)) != current:
             return _with_first_interval(sized, rules_with_plan(rules, sized), fleet, max(1, len(learners)))
         if not learners or rules.adaptive is None:
-            return current
+            return with_resting(current, ())
         if is_settling(rules, fleet.progress, fleet.unmerged_tokens):
             return replace(current, mu=0.0) if current.mu else current
-        speeds = self._measure_speeds(learners)
-        self._step_tokens.append(median_low(each.step_tokens or rules.tokens_per_step for each in learners))
+        told_to_rest = current.resting
+        resting = [each for each in fleet.learners if each.peer in told_to_rest and not each.is_expected]
+        speeds = self._measure_speeds(learners, resting)
+        plan = self._fitted(current, fleet, learners, {each.peer: speeds[each.peer] for each in learners}, now)
+        if not rules.keeps_quality:
+            return plan
+        recent = list(self._step_tokens)[-RECENT_STEP_SAMPLES:] or [_planned_tokens(rules, plan)]
+        step_tokens = min(recent)  # learners time a few larger steps
+        return self._budget.plan(plan, fleet, speeds, step_tokens, now)
+
+    def _fitted(
+        self,
+        current: FleetPlan,
+        fleet: FleetView,
+        learners: Sequence[LearnerView],
+        speeds: Mapping[PeerId, float],
+        now: MonoMs,
+    ) -> FleetPlan:
+        """Return the plan with the learners' steps, and with the schedule that their links carry."""
+        rules = fleet.rules
+        self._step_tokens.append(median_low(each.step_tokens or _planned_tokens(rules, current) for each in learners))
         wanted = fitted(rules, speeds, current, is_sticky=speeds.keys() == self._planned_for)
         if self._is_step_due(wanted, fleet, len(learners), now):
             self._planned_for = frozenset(speeds)
@@ -113,19 +141,20 @@ class _TermTuner:
             self._planned_for = frozenset(speeds)
         return self._with_schedule(current, fleet, learners)
 
-    def _measure_speeds(self, learners: Sequence[LearnerView]) -> dict[PeerId, float]:
+    def _measure_speeds(self, learners: Sequence[LearnerView], resting: Sequence[LearnerView]) -> dict[PeerId, float]:
         """Return each learner's speed as a multiple of the median. It is 1 until the learner has delivered work."""
         speeds: dict[PeerId, float] = {}
         for each in learners:
             if each.proven_rate:
                 before = self._speeds.get(each.peer, each.proven_rate)
                 speeds[each.peer] = before + SPEED_SMOOTHING * (each.proven_rate - before)
-        self._speeds = speeds
         usual = median_low(speeds.values() or [1.0])
+        speeds |= {each.peer: self._speeds[each.peer] for each in resting if each.peer in self._speeds}
+        self._speeds = speeds
         is_compared = len(learners) <= OWN_BATCHES_MAX
         return {
             each.peer: min(SPEED_FACTOR, speeds.get(each.peer, usual) / usual) if is_compared else 1.0
-            for each in learners
+            for each in (*learners, *resting)
         }
 
     def _is_step_due(self, wanted: FleetPlan, fleet: FleetView, num_learners: int, now: MonoMs) -> bool:
@@ -158,22 +187,36 @@ class _TermTuner:
             progress=fleet.progress,
         )
         job = replace(job, merge_s=fleet.merge_ms / 1000 * job.num_fragments / fleet.num_servers)
+        sweeps = fleet.num_commits / max(SWEEP_COMMITS_MIN, job.num_fragments)
         wanted = _steady_choice(job, links, plan)
-        planned = _with(plan, wanted, fleet.rules)
+        if fleet.rules.keeps_quality:
+            wanted = self._with_bounded_growth(wanted, plan, sweeps)
+        planned = with_schedule(plan, wanted, fleet.rules)
         is_sparser = planned.is_sparse_up > plan.is_sparse_up or planned.is_sparse_down > plan.is_sparse_down
         is_denser = planned.is_sparse_up < plan.is_sparse_up or planned.is_sparse_down < plan.is_sparse_down
         is_longer = planned.interval_steps > LENGTHEN_ABOVE * plan.interval_steps
         is_shorter = planned.interval_steps < SHORTEN_BELOW * plan.interval_steps
         is_back_to_manifest = planned.interval_limit == "manifest" and planned.interval_steps != plan.interval_steps
-        sweeps = fleet.num_commits / max(SWEEP_COMMITS_MIN, job.num_fragments)
+        was_for_fewer = plan.interval_limit == "overhead" and plan.interval_steps > job.overhead_steps_max
         if is_sparser or (is_longer and not is_denser):
             self._patience.traffic_lowered()
+        elif is_shorter and was_for_fewer:
+            return planned
         elif not self._patience.allows(is_denser or is_shorter or is_back_to_manifest, sweeps):
             if planned.interval_limit == plan.interval_limit:
                 self.is_at_servers = wanted.is_at_servers
             return plan
         self.is_at_servers = wanted.is_at_servers
         return planned
+
+    def _with_bounded_growth(self, wanted: Schedule, plan: FleetPlan, sweeps: float) -> Schedule:
+        """Let one stalled transfer cost a fine-tune few merges. The first sweep may show any rate."""
+        if int(sweeps) != self._sweep:
+            self._sweep = int(sweeps)
+            self._interval_max = GROWTH_MAX * plan.interval_steps
+        if wanted.interval_steps <= self._interval_max:
+            return wanted
+        return wanted._replace(interval_steps=round(self._interval_max))
 
 
 class _Patience:
@@ -207,6 +250,11 @@ def _current(fleet: FleetView) -> FleetPlan:
     return fleet.plan or manifest_plan(fleet.rules)
 
 
+def _planned_tokens(rules: RunRules, plan: FleetPlan) -> int:
+    """Return what the usual learner's step is taken to hold until it has reported one."""
+    return plan.step_samples if rules.keeps_quality and plan.step_samples else rules.tokens_per_step
+
+
 def _links(fleet: FleetView, learners: Sequence[LearnerView]) -> FleetLinks | None:
     """Return the measured links, or None until half of the learners have uploaded.
 
@@ -229,21 +277,27 @@ def _steady_choice(job: Job, links: FleetLinks, plan: FleetPlan) -> Schedule:
     return best if best.cost <= CODEC_GAIN * kept.cost else kept
 
 
-def _with(plan: FleetPlan, schedule: Schedule, rules: RunRules) -> FleetPlan:
-    plan = replace(plan, is_sparse_up=schedule.is_sparse_up, is_sparse_down=schedule.is_sparse_down)
-    if rules.adaptive is None or rules.adaptive.interval_steps is None:
-        return plan
-    limit = schedule.limit or ("manifest" if schedule.interval_steps == rules.adaptive.interval_steps else "budget")
-    return replace(plan, interval_steps=schedule.interval_steps, interval_limit=limit)
-
-
 def _with_first_interval(plan: FleetPlan, rules: RunRules, fleet: FleetView, learners: int) -> FleetPlan:
-    """Shorten the interval before the links are measured, since a first sweep may take much of a short run."""
+    """Shorten the interval before the links are measured, since a first sweep may take much of a short run.
+
+    A fine-tune's fleet begins with little traffic. Dense deltas on slow links would still be on their way after many
+    rounds, which only a learner beside the syncer would then take part in.
+    """
     is_measured = fleet.num_commits or any(each.upload_bytes_per_s for each in fleet.learners)
     if is_measured or rules.adaptive is None:
         return plan
     job = job_of(rules, plan, learners=learners, num_elements=fleet.num_elements, step_s=1.0, step_tokens=0)
-    return _with(plan, Schedule(job.preferred_steps, None, False, False, False, job.preferred_steps), rules)
+    is_careful = rules.keeps_quality and learners > 1 and is_short(rules, learners)
+    steps = FIRST_INTERVAL_FACTOR * job.preferred_steps if is_careful else job.preferred_steps
+    first = Schedule(
+        interval_steps=steps,
+        limit=None,
+        is_at_servers=False,
+        is_sparse_up=is_careful and len(job.ups) > 1,
+        is_sparse_down=is_careful and len(job.downs) > 1,
+        cost=steps,
+    )
+    return with_schedule(plan, first, rules)
 
 
 def _with_workload(plan: FleetPlan, fleet: FleetView) -> FleetPlan:

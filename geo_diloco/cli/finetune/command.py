@@ -110,7 +110,7 @@ def _run(
     from geo_diloco.tools.finetune.session import RESUME, FineTune
 
     require_dht("a fine-tune's founder")
-    plan = private_planner(command, is_alone=group is None)
+    plan = private_planner(command)
     names = [_short_name(each) for each in (command.options["model"], Path(command.options["data"][0]).stem)]
     view = FineTuneView()
     try:
@@ -121,7 +121,7 @@ def _run(
                 with keep_talking("loading the libraries"):
                     on_gpu = job.has_gpus()
                 recipe, source = plan(on_gpu)
-                say(_plan_text(recipe))
+                say(_plan_text(recipe, has_group=group is not None))
             else:
                 say("resuming the unfinished run of this command")
             with view.showing():
@@ -175,8 +175,9 @@ def _free_folder(name: str) -> Path:
     return next(Path(each) for each in names if not os.path.lexists(each))
 
 
-def _plan_text(recipe: Recipe) -> str:
+def _plan_text(recipe: Recipe, *, has_group: bool) -> str:
     from geo_diloco.training.planning.manifest_text import epochs_text
+    from geo_diloco.tuning.quality import FACTOR_MAX
 
     manifest = recipe.manifest
     trained = "LoRA adapters with" if manifest.model.lora else "all"
@@ -187,15 +188,18 @@ def _plan_text(recipe: Recipe) -> str:
         f"plan: train {trained} {recipe.parameters:,} parameters for {epochs}, at a rate of "
         f"{manifest.inner.learning_rate:g}, on {'GPUs' if recipe.on_gpu else 'CPUs'}",
     ]
+    if has_group and recipe.is_fine_tune and not recipe.has_own_budget:
+        lines.append(f"  to reach the same quality, a group trains up to {FACTOR_MAX:g} times as many, at a lower rate")
     return "\n".join(lines) + "\n"
 
 
 def _result_text(status: RunStatus, to: Path) -> str:
     from geo_diloco.common.observability import printable
-    from geo_diloco.monitoring.outlook import loss_trend
+    from geo_diloco.monitoring.outlook import loss_trend, setback_lines
     from geo_diloco.monitoring.report import report_lines, report_of
 
     report = report_of(status)
     lines = [loss_trend(status).text] if report is None else report_lines(report)
+    lines += setback_lines(status.setbacks)
     lines += ["", f"The model is saved. Try it with: geo-diloco chat {quote(str(to))}"]
     return "\n".join(["", *map(printable, lines)])

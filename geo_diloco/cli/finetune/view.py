@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import sys
 import time
 from collections.abc import Iterator
@@ -16,9 +17,11 @@ from rich.text import Text
 from geo_diloco.cli.options import say
 from geo_diloco.common.observability import printable
 from geo_diloco.monitoring.outlook import duration_text, rate_text
-from geo_diloco.tools.finetune.progress import FineTuneProgress, MachineProgress
+from geo_diloco.tools.finetune.progress import FineTuneProgress, GroupForecast, MachineProgress
 
 LINE_EVERY_S = 15.0
+FORECAST_AFTER_S = 5.0
+"""The syncer needs this long to average the speeds. A shorter run needs no forecast."""
 
 
 class FineTuneView:
@@ -30,6 +33,7 @@ class FineTuneView:
         self._facts: set[str] = set()
         self._phase = ""
         self._said_at = 0.0
+        self._forecast_at: float | None = None
 
     def say(self, text: str) -> None:
         """Print a line above the view. Any thread may call this."""
@@ -50,6 +54,8 @@ class FineTuneView:
                 self._live = None
 
     def show(self, progress: FineTuneProgress) -> None:
+        if progress.forecast is not None:
+            self._say_forecast(progress.forecast)
         if self._live is not None:
             self._live.update(screen(progress), refresh=True)
             return
@@ -66,6 +72,14 @@ class FineTuneView:
             self._said_at = time.monotonic()
             self.say(", ".join([progress.phase, *_figures(progress)]))
 
+    def _say_forecast(self, forecast: GroupForecast) -> None:
+        if self._forecast_at is None:
+            self._forecast_at = time.monotonic() + FORECAST_AFTER_S
+        if time.monotonic() >= self._forecast_at:
+            self._forecast_at = math.inf
+            for line in forecast_lines(forecast):
+                self.say(line)
+
 
 def screen(progress: FineTuneProgress) -> RenderableType:
     heading = Table.grid(padding=(0, 1))
@@ -77,6 +91,17 @@ def screen(progress: FineTuneProgress) -> RenderableType:
         machines.add_row(*(Text(printable(cell)) for cell in cells))
     problem = [Text(printable(progress.problem.cause), "yellow")] if progress.problem else []
     return Group(heading, machines, *problem)
+
+
+def forecast_lines(forecast: GroupForecast) -> list[str]:
+    from geo_diloco.cli.fleet_text import shortfall_lines
+
+    fleet = f"{forecast.machines} machines"
+    alone = f"{duration_text(forecast.alone_seconds)} on {'this one' if forecast.is_alone_here else 'the fastest'}"
+    lines = [f"{fleet}: about {duration_text(forecast.seconds)}, instead of {alone}"]
+    if forecast.fixed_epochs is not None:
+        lines += shortfall_lines(fleet, forecast.fixed_epochs, forecast.token_factor)
+    return lines
 
 
 def _figures(progress: FineTuneProgress) -> list[str]:

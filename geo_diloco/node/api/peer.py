@@ -645,8 +645,13 @@ class Peer:
         """Implements `EvaluatingPeer`."""
         self._session.send_samples({"commits": commits, **sample_answers(model, self.manifest, self._assets, batches)})
 
+    def _planned_batches(self) -> Iterator[Batch]:
+        """Implements `TrainingPeer`. Scripts get only whole sequences, since they may rely on the shape."""
+        if self._learner is not None and self.world_size == 1 and self._reader.can_split:
+            return self._reader.split_batches(self._learner)
+        return self._training_batches(adaptive=True)
+
     def _training_batches(self, *, adaptive: bool = False) -> Iterator[Batch]:
-        """Implements `TrainingPeer`."""
         spec = self.manifest.data
         batches = self._rank_batches(adaptive=adaptive)
         if self._hooks is not None:

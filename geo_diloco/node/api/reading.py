@@ -3,24 +3,30 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from typing import TypeVar
 
 from torch import Tensor
 
 from geo_diloco.config import PeerConfig
 from geo_diloco.errors import UserError
 from geo_diloco.node.api.session import PeerSession
+from geo_diloco.node.handlers.learner import LearnerHandler
 from geo_diloco.node.loader.batches import LeasedBatches, SequenceSource
 from geo_diloco.node.loader.data import PeerData
 from geo_diloco.protocol.effects import StartTraining
 from geo_diloco.protocol.messages import BlobRef
 from geo_diloco.runtime.storage.store import BlobStore
-from geo_diloco.training.chat.batch import Batch
+from geo_diloco.training.chat.batch import Batch, as_batch
+from geo_diloco.training.chat.splitting import StepSplitter
 from geo_diloco.training.data.streaming import DataSource
 from geo_diloco.training.data.tokens import TokenStream
 from geo_diloco.training.integrations.rows import RowSource
+from geo_diloco.training.learner.port import RunSchedule
 from geo_diloco.training.learner.step import Learner
-from geo_diloco.training.learner.step_size import StepSizer, step_clock
+from geo_diloco.training.learner.step_size import SEQUENCE_PARTS, StepSizer, step_clock
+
+_B = TypeVar("_B")
 
 
 class PeerReader:
@@ -64,14 +70,45 @@ class PeerReader:
             raise UserError(
                 "call peer.learner(model, optimizer) before peer.data() or peer.batches(): only learners get data"
             )
-        sizer = self._step_sizer(learner) if adaptive else None
-        while True:
+        sizer = self._step_sizer(learner, parts=1) if adaptive else None
+
+        def read(schedule: RunSchedule) -> Tensor:
+            return self._sequences(None if sizer is None else sizer.next_size(schedule.batch_size))
+
+        yield from self._until_stopped(read)
+
+    @property
+    def can_split(self) -> bool:
+        """Whether a step may be a part of a sequence."""
+        chat = self._manifest.data.chat
+        return self._manifest.rules().keeps_quality and chat is not None and bool(chat.packing)
+
+    def split_batches(self, learner: Learner) -> Iterator[Batch]:
+        """Yield steps of the planned number of tokens until the peer is asked to stop. Requires `can_split`."""
+        spec = self._manifest.data
+        sizer = self._step_sizer(learner, parts=SEQUENCE_PARTS)
+        splitter = StepSplitter(lambda: self._sequences(1), spec.sequence_length)
+
+        def read(schedule: RunSchedule) -> Batch:
+            size = sizer.next_size(_planned_parts(schedule, spec.sequence_length))
+            sequences, rest = divmod(size, SEQUENCE_PARTS)
+            if not rest:
+                sizer.size_scale = sizer.count_scale = 1.0
+                return as_batch(self._sequences(sequences), spec)
+            wanted = max(1, round(size * spec.sequence_length / SEQUENCE_PARTS))
+            batch, held = splitter.take(wanted)
+            sizer.size_scale = wanted / held
+            sizer.count_scale = batch.numel() / held
+            return batch
+
+        return self._until_stopped(read)
+
+    def _until_stopped(self, read: Callable[[RunSchedule], _B]) -> Iterator[_B]:
+        while (handler := self._handler) is not None and handler.allotment is not None:
             try:
                 with self._session.signals.raising():  # reading a share may take long
-                    batch = self._next_batch(sizer)
+                    batch = read(handler.mailbox.schedule)
             except SystemExit:
-                return
-            if batch is None:
                 return
             yield batch
 
@@ -98,16 +135,18 @@ class PeerReader:
         handler = None if node is None else node.learner
         return 0 if handler is None or handler.allotment is None else handler.allotment.cursor
 
-    def _next_batch(self, sizer: StepSizer | None) -> Tensor | None:
+    @property
+    def _handler(self) -> LearnerHandler | None:
         node = self._session.joined.node
-        handler = None if node is None else node.learner
-        if handler is None or (allotment := handler.allotment) is None:
-            return None
-        size = None if sizer is None else sizer.next_size(handler.mailbox.schedule.batch_size)
+        return None if node is None else node.learner
+
+    def _sequences(self, size: int | None) -> Tensor:
         if self._manifest.data.leased_shares:
             if self._leased is None:
                 self._leased = self._lease(self._open_source())
             return self._leased.next_batch(self._session.check, size)
+        allotment = None if self._handler is None else self._handler.allotment
+        assert allotment is not None
         if self._stream is None or allotment is not self._stream_allotment:
             self._stream = self._data.looping_stream(
                 share=allotment.share, cursor=allotment.cursor, pass_number=allotment.pass_number
@@ -115,13 +154,17 @@ class PeerReader:
             self._stream_allotment = allotment
         return self._stream.next_batch(size)
 
-    def _step_sizer(self, learner: Learner) -> StepSizer:
+    def _step_sizer(self, learner: Learner, *, parts: int) -> StepSizer:
+        """Return a sizer whose sizes count `parts` for each sequence."""
+
         def on_floor(planned: int, used: int) -> None:
-            text = f"taking steps of {used} sequences, since the planned {planned} would leave this device partly idle"
+            taken = f"taking steps of {used / parts:g} sequences"
+            text = f"{taken}, since the planned {planned / parts:g} would leave this device partly idle"
             self._session.log.note("plan", text)
 
         clock = step_clock(next(learner.model.parameters()).device)
-        sizer = StepSizer(self._manifest.data.batch_size, clock, on_floor, floor=self.smallest_step)
+        floor = 1 if self.smallest_step == 1 else parts * self.smallest_step
+        sizer = StepSizer(parts * self._manifest.data.batch_size, clock, on_floor, floor=floor, parts=parts)
         learner._follow_step_size(sizer)
         return sizer
 
@@ -155,3 +198,10 @@ class PeerReader:
             self._leased.close()
         if self._source is not None:
             self._source.close()
+
+
+def _planned_parts(schedule: RunSchedule, length: int) -> int | None:
+    """Return the planned step in parts of a sequence. More than one sequence is rounded to whole ones."""
+    if schedule.step_tokens is not None and schedule.step_tokens < length:
+        return max(1, round(SEQUENCE_PARTS * schedule.step_tokens / length))
+    return schedule.batch_size and SEQUENCE_PARTS * schedule.batch_size

@@ -51,7 +51,7 @@ from geo_diloco.protocol.events import (
     UploadSent,
 )
 from geo_diloco.protocol.messages import BlobRef
-from geo_diloco.protocol.plan import FleetPlan, planned_batch_size
+from geo_diloco.protocol.plan import FleetPlan, planned_batch_size, planned_step_tokens
 from geo_diloco.runtime.driver import Driver, Interpreter
 from geo_diloco.runtime.net.client import TransferRefused
 from geo_diloco.runtime.net.control import check_peer_at
@@ -251,6 +251,7 @@ class LearnerHandler:
                 warmup_steps=rules.inner.warmup_steps,
                 batch_size=planned_batch_size(rules, ledger.plan, core.peer),
                 beta1=rules.inner.betas[0] if rules.adaptive and rules.adaptive.betas else None,
+                step_tokens=planned_step_tokens(rules, ledger.plan, core.peer),
             )
             self._shared_plan = ledger.plan
         self._last_schedule_inputs = ledger.lineage, ledger.progress, ledger.amended

@@ -51,6 +51,7 @@ from geo_diloco.tape import from_json, tokens_lost_after
 from geo_diloco.training.checkpoint.store import LearnerCheckpoint, load_learner, remove_checkpoint_drafts
 from geo_diloco.training.lifecycle.control import TrainingControl, WorkDone
 
+REST_REASON = "this learner would not bring the end of the run nearer"
 WELCOME_WAIT_S = 5.0
 """How long a learner waits to be admitted before it trains without a syncer."""
 SAVE_NOTE_S = 5.0
@@ -191,6 +192,19 @@ class OutboundNode(Node):
         if self.learner is not None and knows_step_number:
             self._spawn(self._start_without_syncer(self.learner), name="start training")
         self._spawn(self.progress.run(), name="progress")
+        if self.learner is not None and self.core.rules.keeps_quality:
+            self._spawn(self._rest_when_planned(), name="rest")
+
+    async def _rest_when_planned(self) -> None:
+        def should_rest() -> bool:
+            plan = self.core.ledger.plan
+            return plan is not None and self.core.peer in plan.resting
+
+        while True:
+            await self.driver.wait_until(should_rest)
+            self.control.pause(REST_REASON)
+            await self.driver.wait_until(lambda: not should_rest())
+            self.control.resume(REST_REASON)
 
     async def _start_without_syncer(self, learner: LearnerHandler) -> None:
         await asyncio.sleep(WELCOME_WAIT_S)

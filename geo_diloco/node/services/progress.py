@@ -14,7 +14,10 @@ from geo_diloco import system
 from geo_diloco.common.observability import EventLog
 from geo_diloco.common.wording import brief_text_of, text_of
 from geo_diloco.manifest import RunRules
-from geo_diloco.node.folder.rundir import export_command
+from geo_diloco.monitoring.outlook import setback_lines
+from geo_diloco.node.folder.finished import last_status
+from geo_diloco.node.folder.rundir import RunDir, export_command
+from geo_diloco.node.services.setbacks import SetbackMeter
 from geo_diloco.protocol.effects import TokensMerged
 from geo_diloco.protocol.metrics import selected_metric, signed
 from geo_diloco.protocol.reasons import Reason, Why
@@ -67,6 +70,7 @@ class ProgressLogger:
         """The sync interval and the codecs at the last poll as syncer."""
         self.relay_problem = relay_problem
         """Returns why this peer is not registered at its relay, if it has one."""
+        self.setbacks = SetbackMeter(last_status(RunDir(folder)).setbacks)
         self.num_rounds = 0
         """The rounds that merged this learner's work since this process started."""
 
@@ -79,14 +83,24 @@ class ProgressLogger:
         """Log progress until the run is finished or the task is cancelled."""
         ledger = self._driver.core.ledger
         self._next_at = self._driver.now() + FIRST_S * 1000  # starting may have taken long
+        self._observe_outages()
         while ledger.finished is None:
             self.poll()
             with suppress(TimeoutError):
                 async with asyncio.timeout(POLL_S):
                     await self._driver.wait_until(lambda: self._driver.core.ledger.finished is not None)
             ledger = self._driver.core.ledger
+            self._observe_outages()
         for line in self.end_lines():
             self._log.note("finished", line)
+
+    def _observe_outages(self) -> None:
+        core = self._driver.core
+        now = self._driver.now()
+        if self._may_serve:
+            learners = core.status(now).learners if core.serves else ()
+            has_syncer = core.serves or self._is_connected()
+            self.setbacks.observe(learners, now, has_syncer=has_syncer, is_over=core.ledger.finished is not None)
 
     def poll(self) -> None:
         """Log the changes since the last poll, and the periodic line if it is due."""
@@ -194,7 +208,9 @@ class ProgressLogger:
     def _syncer_text(self, status: PeerStatus) -> str:
         opened = self._driver.core.election.opened
         if opened is None or opened.syncer == self._driver.core.peer or not self._is_connected():
-            return "not connected to a syncer" + ("" if status.training is None else ", training continues")
+            if status.training is None:
+                return "not connected to a syncer"
+            return f"not connected to a syncer, training {'waits' if status.training.is_waiting else 'continues'}"
         return f"{opened.syncer[:8]} is the syncer"
 
     # ---- the end ----
@@ -211,6 +227,7 @@ class ProgressLogger:
             parts.append(f"final {self._loss_text(status)}")
         elif status.heldout:
             parts.append("the syncer is measuring the final held-out loss, which `geo-diloco status` will show")
+        parts += setback_lines(self.setbacks.info(status))
         if status.training is not None:
             parts.append(f"this learner: {self._training_text(status)}")
         if not self._may_serve:  # this folder may lack the last commits or the final loss

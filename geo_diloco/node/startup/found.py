@@ -29,7 +29,7 @@ from geo_diloco.config import (
     manifest_from_bytes,
 )
 from geo_diloco.errors import BlobError, ConfigError, DigestMismatch, LayoutError, RunDirError
-from geo_diloco.manifest import BranchId, Digest, FragmentId, PeerId, RunId, RunManifest, Version
+from geo_diloco.manifest import BUDGET_ASSET, BranchId, Digest, FragmentId, PeerId, RunId, RunManifest, Version
 from geo_diloco.node.addresses.invites import lan_addresses, reachable_maddrs, shareable
 from geo_diloco.node.addresses.settings import bootstraps_of, relay_of
 from geo_diloco.node.context import NodeContext
@@ -53,6 +53,7 @@ from geo_diloco.numerics.fragments import (
 from geo_diloco.protocol.ballots import Opened
 from geo_diloco.protocol.events import SnapshotLoaded
 from geo_diloco.protocol.messages import Found, FragmentHead
+from geo_diloco.protocol.plan import has_adaptive_budget
 from geo_diloco.runtime.discovery.contacts import Contacts
 from geo_diloco.runtime.outer_state import OuterState
 from geo_diloco.runtime.storage.assets import AssetStore
@@ -188,6 +189,7 @@ def _complete_manifest(
         allocated = 0 if in_files else sum(each.nbytes for each in model.parameters() if is_held(each))
         check_resources(manifest, layout, "syncer", config, run_dir.root, allocated_bytes=allocated)
         manifest = prepare_corpus(manifest, store, config.data_dir, log, model if runs_model else None)
+    manifest = _store_adaptive_budget(manifest, store.root)
     owner = Identity.load_or_create(run_dir.key)
     manifest = replace(manifest, assets=store.register(), founder=owner.peer_id, nonce=secrets.token_hex(16))
     token = derive_token(owner, manifest.nonce, 0)
@@ -195,6 +197,16 @@ def _complete_manifest(
     manifest = replace(manifest, tls=True, token_key=token_key(token))
     manifest = manifest_from_bytes(manifest.canonical_bytes(), is_new=True)  # as other peers will read it
     return manifest, model, layout, allocated
+
+
+def _store_adaptive_budget(manifest: RunManifest, assets: Path) -> RunManifest:
+    """Replace `adaptive.tokens` by `BUDGET_ASSET`, or drop it if the owner has fixed the budget."""
+    if manifest.adaptive is None:
+        return manifest
+    if has_adaptive_budget(manifest.rules()):
+        (assets / BUDGET_ASSET).parent.mkdir(exist_ok=True)
+        (assets / BUDGET_ASSET).write_bytes(b"stop.tokens is one machine's budget, which a fleet lengthens.\n")
+    return replace(manifest, adaptive=replace(manifest.adaptive, tokens=None))
 
 
 def _check_is_free(run_dir: RunDir) -> None:

@@ -756,7 +756,13 @@ class LearnerMachine:
         return all_of(down, *self._uplink.describe())
 
     def training_status(self) -> TrainingStatus:
-        return TrainingStatus(step=self.step, tokens=self.tokens, loss=self._loss, final_value=self._final_value)
+        return TrainingStatus(
+            step=self.step,
+            tokens=self.tokens,
+            loss=self._loss,
+            final_value=self._final_value,
+            is_waiting=self.limit.is_waiting,
+        )
 
     def fragment_replaced(self, fragment: FragmentId, version: Version, now: MonoMs) -> None:
         """Count the download of a whole fragment, which replaces its updates up to `version`."""

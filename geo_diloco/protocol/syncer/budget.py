@@ -2,15 +2,18 @@
 
 Each learner gets a limit on its cumulative tokens, at which it waits. The rest is divided by speed, so the learners
 reach their limits together. It is divided again as they report, join and leave.
+
+Learners that are cut off all learn the same things, and the mean of their work is worth little more than one's. So a
+limit lies at most a *lead* beyond the learner's last report, and an outage cannot use up the budget.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 
-from geo_diloco.manifest import MonoMs, PeerId
+from geo_diloco.manifest import MonoMs, PeerId, RunRules
 from geo_diloco.protocol.chain.ledger import Ledger
-from geo_diloco.protocol.schedule import PROGRESS_MS
+from geo_diloco.protocol.schedule import PROGRESS_MS, progress_every_ms
 from geo_diloco.protocol.syncer.cadence import Cadence
 from geo_diloco.protocol.syncer.inbox import COUNT_MAX, Inbox
 from geo_diloco.protocol.syncer.membership import Member
@@ -19,6 +22,10 @@ IDLE_MS = 2 * PROGRESS_MS
 """A learner that has waited this long gets one more step, so that a false claim of speed cannot stall the others."""
 RATE_MS = 1_000_000
 """The time over which `Cadence.rate` counts tokens."""
+LEAD_DIVISOR = 25
+"""The leads of all learners add up to the budget over this number."""
+LEAD_REPORTS = 3
+"""A lead lasts for at least this many reports and one sync interval, so that a connected learner does not reach it."""
 
 
 def trained_tokens(ledger: Ledger, inbox: Inbox, reporting: Sequence[Member]) -> int:
@@ -67,6 +74,28 @@ def divide(
         limit = reached[member.peer] + max(part, int(needs_step))
         limits[member.peer] = min(limit, COUNT_MAX)  # a false count must not exceed the wire's range
     return limits
+
+
+def within_leads(
+    limits: dict[PeerId, int], learners: Sequence[Member], cadence: Cadence, rules: RunRules
+) -> dict[PeerId, int]:
+    """Lower each limit to the end of the learner's lead.
+
+    One learner loses nothing by training alone. A script spreads its schedule up to its limit, which must be the end.
+    """
+    rates = {member.peer: cadence.rate(member.pace) for member in learners if member.step_time_us > 0}
+    if len(rates) < 2 or rules.script is not None or not rules.policies.bounds_lead:
+        return limits
+    interval_ms = rules.sync.interval_steps * (cadence.step_us or 0) // 1000
+    shortest_ms = max(interval_ms, LEAD_REPORTS * progress_every_ms(learners=len(learners)))
+    run_ms = rules.stop.tokens * RATE_MS // sum(rates.values())
+    lead_ms = max(shortest_ms, run_ms // LEAD_DIVISOR)
+    ends = {
+        member.peer: member.tokens + max(LEAD_REPORTS * member.batch, rates[member.peer] * lead_ms // RATE_MS, 1)
+        for member in learners
+        if member.peer in rates
+    }
+    return {peer: min(limit, ends.get(peer, limit)) for peer, limit in limits.items()}
 
 
 def _tokens_by_now(member: Member, rate: int, now: MonoMs) -> int:

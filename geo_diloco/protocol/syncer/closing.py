@@ -20,7 +20,8 @@ from geo_diloco.protocol.messages import NO_LIMIT, TrainingLimit
 from geo_diloco.protocol.plan import CLOSING_CODEC
 from geo_diloco.protocol.reasons import Reason, Why
 from geo_diloco.protocol.schedule import PROGRESS_MS
-from geo_diloco.protocol.syncer.budget import divide, trained_tokens, unmerged_tokens
+from geo_diloco.protocol.status import MissingWork
+from geo_diloco.protocol.syncer.budget import divide, trained_tokens, unmerged_tokens, within_leads
 from geo_diloco.protocol.syncer.inbox import Inbox
 from geo_diloco.protocol.syncer.membership import NEVER, Member, Membership, transfer_ms
 from geo_diloco.protocol.syncer.open_rounds import OpenRounds
@@ -81,6 +82,8 @@ class Closing:
         self._absent_until = MonoMs(0)
         self._reviewed_at: MonoMs | None = None
         self.deadline: MonoMs | None = None
+        self.missing: MissingWork | None = None
+        """What the run has ended without."""
 
     def begin(self, now: MonoMs) -> None:
         self._absent = self._ledger.recent_contributors()
@@ -127,6 +130,7 @@ class Closing:
         if not missing:
             return []
         share = sum(missing) / (sum(missing) + self._ledger.tokens_total())
+        self.missing = MissingWork(share, len(missing))
         return [Note("closing", Why.WORK_MISSING(share, len(missing)), "warning")]
 
     def greeted(self, peer: PeerId) -> None:
@@ -270,6 +274,7 @@ class Closing:
         if cadence is not None and self._has_budget(learners):
             reporting = [member for member in expected if member.obeys_limits]
             limits = divide(self._remaining_tokens(expected), obeying, reporting, cadence, now)
+            limits = within_leads(limits, learners, cadence, self._rounds.rules)
         if self._absent:  # their work may complete the budget, so a learner that has reached its limit keeps it
             obeying = [member for member in obeying if not _may_wait(member)]
         sends = (self._send_limit(member, TrainingLimit(tokens=limits.get(member.peer)), now) for member in obeying)

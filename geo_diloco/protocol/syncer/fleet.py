@@ -47,6 +47,7 @@ class FleetView:
     update_share: float
     """The size of the latest updates, as a fraction of what is typical for their codec."""
     num_servers: float
+    merged_tokens: int = 0
     unmerged_tokens: int = 0
     """The work that the connected learners have reported and that `progress` lacks."""
 

@@ -64,7 +64,15 @@ from geo_diloco.protocol.messages import (
 )
 from geo_diloco.protocol.plan import FleetPlan, is_valid
 from geo_diloco.protocol.reasons import Reason, Text, Why
-from geo_diloco.protocol.status import Bottleneck, LearnerStatus, RoundStatus, SlowStandby, StandingStatus, Waiting
+from geo_diloco.protocol.status import (
+    Bottleneck,
+    LearnerStatus,
+    MissingWork,
+    RoundStatus,
+    SlowStandby,
+    StandingStatus,
+    Waiting,
+)
 from geo_diloco.protocol.syncer.allocator import ShareAllocator
 from geo_diloco.protocol.syncer.budget import unmerged_tokens
 from geo_diloco.protocol.syncer.cadence import Cadence
@@ -385,6 +393,7 @@ class SyncerMachine:
             learners=learner_views(self._membership, pacer, self._rules, now),
             has_begun=any(member.step > 0 for member in self._membership.all()),
             progress=self._ledger.progress,
+            merged_tokens=self._ledger.tokens_total(),
             num_commits=self._ledger.num_commits,
             num_elements=sum(self._ledger.num_elements),
             pace_us=self._membership.pace_us(),
@@ -713,6 +722,10 @@ class SyncerMachine:
         return self._closing.missing_work()
 
     # -- status ----------------------------------------------------------------------------------------------------
+
+    @property
+    def missing_work(self) -> MissingWork | None:
+        return self._closing.missing
 
     def learner_status(self, now: MonoMs) -> tuple[LearnerStatus, ...]:
         learners = tuple(

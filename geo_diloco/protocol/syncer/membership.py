@@ -180,6 +180,7 @@ class Member:
             uplink=self.uplink,
             heldout=self.heldout,
             step_tokens=self.batch,
+            said_goodbye=self.said_goodbye,
         )
 
     @property

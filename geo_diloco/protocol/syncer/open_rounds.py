@@ -533,6 +533,8 @@ class OpenRounds:
         if is_last and self._ends_at_mean():
             outer = replace(outer, eta=1.0, mu=0.0)
             rule = "mean"
+        if is_last and self.rules.script is not None and self.rules.policies.closes_scripts_plainly:
+            outer = replace(outer, mu=0.0)
         closing = close_round(round_, items, live, now=now, reason=reason, outer=outer)
         taken = {item.contribution.id.peer for item in closing.taken}
         for member in live:

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from statistics import median_low
 from typing import Any
 
-from geo_diloco.protocol.plan import IntervalLimit
-from geo_diloco.protocol.status import PeerStatus
-from geo_diloco.tuning.sharing import is_short
+from geo_diloco.manifest import RunRules
+from geo_diloco.protocol.plan import FleetPlan, IntervalLimit, has_adaptive_budget
+from geo_diloco.protocol.status import LearnerStatus, PeerStatus
+from geo_diloco.tuning.fitting import TOLERANCE
+from geo_diloco.tuning.quality import shape_of
+from geo_diloco.tuning.sharing import is_short, own_budget
 
 _LIMITS: dict[IntervalLimit, str] = {
     "manifest": "",
@@ -31,19 +35,9 @@ def plan_fields(status: PeerStatus) -> dict[str, Any] | None:
     if plan is None or rules.adaptive is None:
         return None
     limit = plan.interval_limit if rules.adaptive.interval_steps is not None else "manifest"
-    sizes = [plan.batch_size, *(each.batch_size for each in plan.own_batches)]
     full_size = rules.adaptive.batch_size
     learners = [each for each in status.learners if each.connected]
-    step = "the manifest's steps"
-    is_split_fully = True
-    if full_size is not None:
-        sequence_tokens = max(1, rules.tokens_per_step / full_size)
-        taken = [max(1, round(each.step_tokens / sequence_tokens)) for each in learners if each.step_tokens]
-        is_at_floor = bool(taken) and median_low(taken) > max(sizes)
-        is_split_fully = is_at_floor or max(sizes) == 1
-        step = "steps of one sequence" if full_size == 1 else f"steps of {_range_text(sizes)} of {full_size} sequences"
-        if is_at_floor:
-            step += f" (the learners' devices or scripts take {_range_text(taken)})"
+    step, is_split_fully = _step_text(rules, plan, learners)
     step += f" at a peak learning rate of {rules.inner.learning_rate:g}"
     if rules.script is not None:
         step = f"the script's steps, with an outer rate of {rules.outer.eta:g} and momentum {rules.outer.mu:g}"
@@ -56,12 +50,54 @@ def plan_fields(status: PeerStatus) -> dict[str, Any] | None:
     is_saturated = is_split_fully and is_short(rules, len(learners))
     if is_saturated:
         text += ". The step cannot be split further, so more learners would finish sooner at a higher loss"
+    budget = own_budget(rules) if has_adaptive_budget(rules) else 0
+    if 0 < budget < rules.stop.tokens:
+        text += f". To keep the quality, the run trains {rules.stop.tokens / budget:.2f} times one machine's tokens"
+    if plan.resting:
+        text += f". {len(plan.resting)} learner(s) rest, since they would not bring the end nearer"
     return {
         "batch_size": None if full_size is None else plan.batch_size,
         "interval_limit": limit,
-        "is_saturated": is_saturated,
+        "is_saturated": is_saturated or bool(plan.resting),
         "text": text,
+        "token_factor": _token_factor(rules, plan, learners),
+        "own_budget": budget,
+        "resting": sorted(plan.resting),
     }
+
+
+def _step_text(rules: RunRules, plan: FleetPlan, learners: Sequence[LearnerStatus]) -> tuple[str, bool]:
+    """Describe the learners' steps. Also return whether more learners could not split them, and would cost quality."""
+    full_size = rules.adaptive and rules.adaptive.batch_size
+    if not full_size:
+        return "the manifest's steps", not has_adaptive_budget(rules)
+    if rules.keeps_quality and plan.step_samples:
+        sizes = [plan.step_samples, *plan.own_tokens.values()]
+        step = f"steps of {_range_text(sizes)} of {rules.tokens_per_step} tokens"
+        taken = [each.step_tokens for each in learners if each.step_tokens]
+        is_at_floor = bool(taken) and median_low(taken) > TOLERANCE * max(sizes)
+        is_split_fully = is_at_floor and not has_adaptive_budget(rules)
+    else:
+        sizes = [plan.batch_size, *(each.batch_size for each in plan.own_batches)]
+        step = "steps of one sequence" if full_size == 1 else f"steps of {_range_text(sizes)} of {full_size} sequences"
+        sequence_tokens = max(1, rules.tokens_per_step / full_size)
+        taken = [max(1, round(each.step_tokens / sequence_tokens)) for each in learners if each.step_tokens]
+        is_at_floor = bool(taken) and median_low(taken) > max(sizes)
+        is_split_fully = is_at_floor or max(sizes) == 1
+    if is_at_floor:
+        step += f" (the learners' devices or scripts take {_range_text(taken)})"
+    return step, is_split_fully
+
+
+def _token_factor(rules: RunRules, plan: FleetPlan, learners: Sequence[LearnerStatus]) -> float:
+    resting = plan.resting
+    working = [each for each in learners if each.step_tokens and each.step_time_us and each.peer not in resting]
+    if not (rules.keeps_quality and rules.stop.tokens and working):
+        return 1.0
+    rates = [each.step_tokens / each.step_time_us for each in working]
+    usual = median_low(rates)
+    step_tokens = median_low(each.step_tokens for each in working)
+    return round(shape_of(rules, plan, [rate / usual for rate in rates], step_tokens).token_factor, 3)
 
 
 def _range_text(sizes: list[int]) -> str:

@@ -147,6 +147,17 @@ class PlanInfo(_StatusModel):
     interval_limit: str = ""  # what keeps the interval from being shorter
     is_saturated: bool = False  # on the syncer: whether more learners would add little
     text: str = ""
+    token_factor: float = 1.0  # on a fine-tune's syncer: the tokens that its learners need, over one machine's
+    own_budget: int = 0  # one machine's tokens, if the plan lengthens that budget
+    resting: list[str] = []  # the learners that would not bring the end nearer
+
+
+class SetbacksInfo(_StatusModel):
+    """What has held the run up, as far as the reporting peer has seen it."""
+
+    outage_s: float = 0.0  # in which the syncer, or a learner that had not left, was out of touch
+    missing_share: float = 0.0  # of the trained tokens: reported by learners, and never merged
+    missing_learners: int = 0
 
 
 class BackupInfo(_StatusModel):
@@ -435,6 +446,7 @@ class RunStatus(_StatusModel):
     waiting: list[WaitInfo] = []
     bottleneck: BottleneckInfo | None = None  # on the syncer, while the run is overloaded
     plan: PlanInfo | None = None
+    setbacks: SetbacksInfo | None = None
     collectors: list[CollectorInfo] = []
     slow_standbys: list[SlowStandbyInfo] = []  # on the syncer
     versions: list[int] = []

@@ -28,7 +28,7 @@ from geo_diloco.errors import (
     RunDirError,
 )
 from geo_diloco.manifest import RunManifest
-from geo_diloco.monitoring.outlook import sequences_amended_at
+from geo_diloco.monitoring.outlook import sequences_amended_at, setback_lines
 from geo_diloco.monitoring.problems import REMEDIES, unchanged_problem
 from geo_diloco.monitoring.report import report_of
 from geo_diloco.node.folder.evaluators import read_evaluators
@@ -235,7 +235,7 @@ def _report_description(description: Description, manifest: RunManifest, log: Ev
     if manifest.model.architecture is not None and not description:
         text = (
             "this peer knows nothing that a script has set in the config or tokenizer, so those are the base's; if a "
-            "learner ran 0.10.0 or newer, export its folder instead"
+            "learner ran 0.12.0 or newer, export its folder instead"
         )
         log.note("description", text)
     if merge or not needs_full_model(description, manifest.model):
@@ -264,6 +264,8 @@ def _results(weights: StoredWeights, manifest: RunManifest) -> dict[str, Any]:
     rows = [row for row in _curve(status) if row[1] <= weights.commit]
     tokens = {row[1]: row[2] for row in rows} | {status.commits: status.tokens_total}
     found = _token_facts(weights.tokens or tokens.get(weights.commit), weights.tokens_discarded)
+    if weights.is_final and (setbacks := setback_lines(status.setbacks)):
+        found["setbacks"] = setbacks
     if unchanged_problem(status) and status.commits in (None, weights.commit) and weights.heldout_loss is None:
         found["weights_unchanged"] = True
     if manifest.script is not None:

@@ -14,7 +14,7 @@ from geo_diloco.node.folder.credentials import LEARNER_INVITE_NAME
 from geo_diloco.node.folder.rundir import is_held
 from geo_diloco.runtime.wire.group import BASES_MAX, GroupStage, MemberState
 from geo_diloco.runtime.wire.invite import Invite
-from geo_diloco.runtime.wire.status import RunStatus
+from geo_diloco.runtime.wire.status import LearnerInfo, RunStatus
 from geo_diloco.tools.finetune.progress import MachineProgress
 from geo_diloco.tools.group.folder import MemberSighting
 from geo_diloco.tools.group.host import GroupHost
@@ -72,13 +72,14 @@ class OwnLearner:
         failure = self.outcome and self.outcome.failure
         if own:
             self._device = own[0].host.removeprefix(prefix).rpartition(")")[0]
-        return MachineProgress(
+        row = MachineProgress(
             name=f"{self._name} (this machine)",
             device=self._device,
             state=self.state,
             detail=str(failure) if failure else self.why_idle,
             tokens_per_s=sum(each.tokens_per_s for each in own),
         )
+        return _with_rest(row, own, status)
 
     def leave(self) -> None:
         self._process.leave()
@@ -132,15 +133,14 @@ class GroupCrew:
             state = self._state(seen)
             own = [each for each in status.learners if self._belongs(each.peer, key)]
             is_paused = state == MemberState.TRAINING and any(each.state == "paused" for each in own if each.connected)
-            rows.append(
-                MachineProgress(
-                    name=member.name,
-                    device=member.device,
-                    state="paused" if is_paused else state,
-                    detail=seen.detail if state == seen.state else "",
-                    tokens_per_s=sum(each.tokens_per_s for each in own),
-                )
+            row = MachineProgress(
+                name=member.name,
+                device=member.device,
+                state="paused" if is_paused else state,
+                detail=seen.detail if state == seen.state else "",
+                tokens_per_s=sum(each.tokens_per_s for each in own),
             )
+            rows.append(_with_rest(row, own, status))
         return rows
 
     def credit(self, status: RunStatus) -> None:
@@ -173,6 +173,14 @@ class GroupCrew:
             is_members = each["state"] == "valid" and each["name"].startswith(_INVITE_PREFIX)
             if is_members and _key_in(each["name"]) not in keys:
                 revoke(self._run_dir, each["name"], force=True)
+
+
+def _with_rest(row: MachineProgress, own: list[LearnerInfo], status: RunStatus) -> MachineProgress:
+    """Show a machine whose learner the plan lets rest."""
+    resting = status.plan.resting if status.plan else []
+    if not any(each.connected and each.peer in resting for each in own):
+        return row
+    return replace(row, state=MemberState.RESTING, detail="it would not bring the end nearer", tokens_per_s=0.0)
 
 
 def _key_in(invite_name: str) -> str:

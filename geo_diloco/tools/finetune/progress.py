@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from statistics import fmean
+from statistics import fmean, median
 
 from geo_diloco.monitoring.health import Problem, assess
 from geo_diloco.runtime.wire.status import RunStatus
 
 SHARE_MAX = 0.99
+FORECAST_STEPS = 10
+"""After this many steps, learners have warmed up and chosen the size of their steps."""
 _SHOWN_BY_MACHINES = ("starting", "no_learners", "below_quorum", "learners_paused", "new_syncer")
 """The problems that the list of machines explains better."""
 
@@ -24,6 +26,20 @@ class MachineProgress:
 
 
 @dataclass(frozen=True, kw_only=True)
+class GroupForecast:
+    """What the group buys, by its measured speeds."""
+
+    machines: int
+    seconds: float
+    alone_seconds: float
+    is_alone_here: bool
+    """Whether `alone_seconds` is this machine's time. Otherwise it does not train, and that is the fastest member's."""
+    token_factor: float
+    fixed_epochs: float | None
+    """The budget, if the owner has set it."""
+
+
+@dataclass(frozen=True, kw_only=True)
 class FineTuneProgress:
     phase: str
     share: float = 0.0
@@ -33,6 +49,7 @@ class FineTuneProgress:
     left_s: float | None = None
     machines: Sequence[MachineProgress] = ()
     problem: Problem | None = None
+    forecast: GroupForecast | None = None
 
 
 def training_progress(status: RunStatus, machines: Sequence[MachineProgress]) -> FineTuneProgress:
@@ -52,4 +69,23 @@ def training_progress(status: RunStatus, machines: Sequence[MachineProgress]) ->
         left_s=(1 - share) * budget / rate if rate and budget and not is_closing else None,
         machines=machines,
         problem=next((each for each in assess(status).problems if each.code not in _SHOWN_BY_MACHINES), None),
+        forecast=None if is_closing else _forecast(status, machines, share),
+    )
+
+
+def _forecast(status: RunStatus, machines: Sequence[MachineProgress], share: float) -> GroupForecast | None:
+    """Return None until several machines have shown their speeds. The first of `machines` is this one."""
+    rates = [each.tokens_per_s for each in machines if each.tokens_per_s]
+    if len(rates) < 2 or status.plan is None or status.schedule is None or not status.epoch:
+        return None
+    if median(each.step for each in status.learners if each.connected) < FORECAST_STEPS:
+        return None
+    budget = status.schedule.stop_tokens
+    return GroupForecast(
+        machines=len(rates),
+        seconds=(1 - share) * budget / sum(rates),
+        alone_seconds=(1 - share) * (status.plan.own_budget or budget) / (machines[0].tokens_per_s or max(rates)),
+        is_alone_here=bool(machines[0].tokens_per_s),
+        token_factor=status.plan.token_factor,
+        fixed_epochs=None if status.plan.own_budget else status.epoch * budget / status.tokens_total,
     )

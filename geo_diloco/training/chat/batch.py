@@ -29,6 +29,8 @@ class MaskedBatch:
     device: torch.device = torch.device("cpu")  # noqa: RUF009 - immutable
     length_step: int = 1
     """Trimming leaves a multiple of this many columns, or all of them."""
+    num_tokens: int | None = None
+    """What a part of a sequence counts for. By default, a batch counts with all its padding."""
 
     def __len__(self) -> int:
         return len(self.rows)
@@ -41,7 +43,7 @@ class MaskedBatch:
         return self.rows.shape
 
     def numel(self) -> int:
-        return self.rows.numel()
+        return self.num_tokens or self.rows.numel()
 
     def to(self, device: torch.device) -> MaskedBatch:
         step = 1 if torch.device(device).type == "cpu" else DEVICE_LENGTH_STEP

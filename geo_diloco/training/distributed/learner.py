@@ -72,6 +72,10 @@ class DistributedLearner(Learner):
         if self._inner is not None:
             self._inner._declare_workload(rows=rows, samples=samples, step_samples=step_samples)
 
+    def _restart_step_clock(self) -> None:
+        if self._inner is not None:
+            self._inner._restart_step_clock()
+
     def _end_script(self) -> None:
         if self._inner is not None:
             self._inner._end_script()

@@ -86,6 +86,8 @@ class RunSchedule:
     warmup_steps: int | None = None
     batch_size: int | None = None
     beta1: float | None = None
+    step_tokens: int | None = None
+    """`batch_size` in tokens, which may be less than a sequence."""
 
 
 class NodePort(Protocol):

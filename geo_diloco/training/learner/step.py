@@ -235,6 +235,9 @@ class Learner:
             order = self._port.wait_order(accept)
             self.seconds_waited += self._setup.clock() - began
 
+    def _restart_step_clock(self) -> None:
+        self._step_started_at = self._setup.clock()
+
     def _trim_heap(self) -> None:
         is_large = sum(self.replica.layout.num_elements) >= SETTLING_ELEMENTS_MIN
         if is_large and self.replica.weights.device.type == "cpu":
@@ -463,7 +466,8 @@ class Learner:
         diverged = self._read_loss(loss)
         self.num_steps += 1
         self.num_tokens += tokens
-        step_time_us = round((entered - self._step_started_at + self._orders_s) * 1e6)
+        count_scale = 1.0 if self._sizer is None else self._sizer.count_scale
+        step_time_us = round((count_scale * (entered - self._step_started_at) + self._orders_s) * 1e6)
         self._executor.report_step(step_time_us, self._loss)
         self._send_metrics()
         self._warn_of_changed_buffers()

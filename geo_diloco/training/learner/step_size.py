@@ -23,6 +23,10 @@ TIMED_PAIRS = 5
 """How many pairs of a small and a larger step are timed. The median pair counts, since the load on a machine varies."""
 SIZE_FACTOR = 3
 """How many times as large the second step of a pair is."""
+SKIP_DIVISOR = 3
+"""A size that is too slow also rules out those within a third of it and within a sequence, to shorten the search."""
+SEQUENCE_PARTS = 16
+"""Where sequences can be split, sizes count parts of this fraction of one."""
 
 
 def step_clock(device: torch.device) -> Callable[[], float]:
@@ -38,12 +42,22 @@ def step_clock(device: torch.device) -> Callable[[], float]:
 
 
 class StepSizer:
-    """Chooses the sequences of each step. Call `next_size` before a step, and `step_done` after it."""
+    """Chooses the size of each step. Call `next_size` before a step, and `step_done` after it."""
 
     def __init__(
-        self, full_size: int, clock: Callable[[], float], on_floor: Callable[[int, int], None], *, floor: int = 1
+        self,
+        full_size: int,
+        clock: Callable[[], float],
+        on_floor: Callable[[int, int], None],
+        *,
+        floor: int = 1,
+        parts: int = 1,
     ) -> None:
-        """`on_floor` is told the planned size and the larger one that is used, whenever that pair changes."""
+        """Sizes count `parts` for each sequence.
+
+        `on_floor` is told the planned size and the larger one that is used, whenever that pair changes.
+        """
+        self._parts = parts
         self._full_size = full_size
         self._clock = clock
         self._on_floor = on_floor
@@ -61,6 +75,10 @@ class StepSizer:
         """The larger size of those pairs, and its time over their smaller one's."""
         self._began: float | None = None
         self._reported: tuple[int, int] | None = None
+        self.size_scale = 1.0
+        """The size that was chosen for the current step, over its real size."""
+        self.count_scale = 1.0
+        """The tokens that the current step counts for, over those that it holds."""
 
     def next_size(self, planned: int | None) -> int:
         if planned is None:
@@ -76,7 +94,7 @@ class StepSizer:
     def step_done(self) -> None:
         if self._began is None:
             return
-        self._seconds.append(self._clock() - self._began)
+        self._seconds.append(self.size_scale * (self._clock() - self._began))
         self._began = None
         if len(self._seconds) == 2 * TIMED_PAIRS:
             self._conclude()
@@ -116,7 +134,8 @@ class StepSizer:
             self._suggested = 0
             self._earlier = None
             return
-        self._floor = self._small + 1
+        skipped = min(self._small // SKIP_DIVISOR, self._parts - 1)
+        self._floor = min(self._efficient, self._small + 1 + skipped)
         self._earlier = self._larger, ratio
         half = self._full_size // 2  # two sizes that are close would give a noisy line
         limit = min(self._efficient - 1, half if self._small < half else self._full_size)

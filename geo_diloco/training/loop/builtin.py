@@ -73,8 +73,8 @@ class TrainingPeer(EvaluatingPeer, Protocol):
 
     def data(self) -> Iterable[Tensor]: ...
 
-    def _training_batches(self, *, adaptive: bool) -> Iterable[Batch]:
-        """Like `data`, but also for a chat run."""
+    def _planned_batches(self) -> Iterable[Batch]:
+        """Like `data`, but also for a chat run, and in the size that the run plans."""
 
     def _refit(self) -> bool:
         """Change the settings to those for a 4-bit base, or else a streamed one. Return False if none is left."""
@@ -137,6 +137,7 @@ def _train(peer: TrainingPeer, on_start: Callable[[], None]) -> TrainingSummary:
     on_start()
     began = time.perf_counter()
     passes = _make_passes(peer, learner, precision)
+    learner._restart_step_clock()  # `on_start` may have waited for other learners
     site = site_evaluation(peer, learner, lambda: mixed_precision(peer.device, precision.dtype))
 
     def train_on(batch: Batch) -> Tensor | None:
@@ -174,7 +175,7 @@ def _train(peer: TrainingPeer, on_start: Callable[[], None]) -> TrainingSummary:
 
 def _batches(peer: TrainingPeer) -> Iterable[Batch]:
     is_plain = peer.manifest.data.chat is None and peer.manifest.adaptive is None
-    batches: Iterable[Batch] = peer.data() if is_plain else peer._training_batches(adaptive=True)
+    batches: Iterable[Batch] = peer.data() if is_plain else peer._planned_batches()
     return map(at_full_length, batches) if peer.config.compile else batches
 
 

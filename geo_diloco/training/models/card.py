@@ -40,6 +40,7 @@ def model_card(manifest: RunManifest, folder: Path, model: Any, facts: Mapping[s
         "Trained on": _amount_text(facts, unit) if is_trained else None,
         "Untrained": _unmerged_text(facts) if is_trained else None,
         "Adapter scale": f"{facts['adapter_scale']:g}" if "adapter_scale" in facts else None,
+        "Setbacks": " ".join(facts.get("setbacks", ())),
         "Held-out loss": _loss_text(facts),
         "Measured by": _evaluators_text(facts),
         "Warning": "The learners' last work changed no weight" if facts.get("weights_unchanged") else None,

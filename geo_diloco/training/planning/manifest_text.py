@@ -53,7 +53,7 @@ def manifest_text(manifest: RunManifest, heading: str, epoch_tokens: int) -> str
         ),
         _line("num_fragments", manifest.sync.num_fragments),
         _line("merge", manifest.adaptive and manifest.adaptive.merge),
-        *(_outer_lines(manifest) if manifest.model.lora else ()),
+        *(_outer_lines(manifest) if manifest.rules().keeps_quality else ()),
         *_codec_lines(manifest),
         "\n[stop]",
         _line("tokens", manifest.stop.tokens, f"{passes}; `minutes` and `commits` can also end a run"),
@@ -206,7 +206,7 @@ def _adaptive_lines(adaptive: AdaptiveSpec) -> list[str]:
 
 def _outer_lines(manifest: RunManifest) -> list[str]:
     outer = manifest.outer
-    return ["\n[outer]", _line("eta", outer.eta, "outer learning rate, chosen for LoRA"), _line("mu", outer.mu)]
+    return ["\n[outer]", _line("eta", outer.eta, "outer learning rate"), _line("mu", outer.mu, "its momentum")]
 
 
 def _codec_lines(manifest: RunManifest) -> list[str]:

@@ -9,6 +9,7 @@ import math
 import os
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
+from statistics import fmean
 from urllib.parse import unquote
 
 from geo_diloco.errors import DataError
@@ -30,6 +31,7 @@ from geo_diloco.manifest import (
 from geo_diloco.manifest.codec_defaults import SPARSE_DOWN, SPARSE_UP, fallbacks, with_codec_defaults
 from geo_diloco.manifest.codecs import typical_bits
 from geo_diloco.numerics.fragments import named_trainable
+from geo_diloco.protocol.plan import FleetPlan
 from geo_diloco.protocol.syncer.delegation import PERIOD_FACTOR
 from geo_diloco.training.chat.sizing import STEP, choose_length
 from geo_diloco.training.chat.template import BUILT_IN
@@ -49,12 +51,12 @@ from geo_diloco.training.planning.inspection import Inspection, SampledSource, S
 from geo_diloco.training.planning.manifest_text import MUON_RATE_FACTOR, manifest_text
 from geo_diloco.training.state.muon import hidden_matrices
 from geo_diloco.tuning.fitting import fitted, job_of, manifest_plan
+from geo_diloco.tuning.quality import adapter_rate
 from geo_diloco.tuning.schedule import Job
 from geo_diloco.tuning.sharing import STEPS_ENOUGH, total_steps
 
 TOKENS_PER_PARAMETER = 20
 SMALL_PARAMETERS = 10_000_000
-LORA_RATE_FACTOR = 10
 MUON_PARAMETERS_MAX = 1_000_000
 """The largest model that CPUs train from scratch with Muon, whose cost grows with the width. GPUs use it for all."""
 SHORT_RUN_STEPS = 1000
@@ -92,8 +94,8 @@ SCRIPT_SAMPLES = 256
 SCRIPT_INTERVAL = 32
 SCRIPT_OUTER = OuterSpec(eta=1.0, mu=0.0)
 """The settings with which a run from `init --script` begins."""
-LORA_OUTER = OuterSpec(eta=1.0, mu=0.5)
-"""The outer optimizer's settings for LoRA, chosen by `benchmarks/chat_tuning.py`."""
+PLAIN_OUTER = OuterSpec(eta=1.0, mu=0.0)
+"""With these, one learner's fine-tune is plain training, and a learning rate means what it does in other trainers."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -125,19 +127,21 @@ class Recipe:
     example: Segments = field(default_factory=list)
     learners: int = 1
     has_own_rate: bool = False
-    """Whether the user chose the learning rate."""
+    has_own_budget: bool = False
+    """Whether the user chose the learning rate, and the epochs."""
 
     @property
     def is_fine_tune(self) -> bool:
         return self.manifest.model.pretrained is not None and not self.manifest.model.from_scratch
 
     def adaptive_manifest(self) -> RunManifest:
-        """Return the manifest with the settings that adapt: H, the codecs, and a fine-tune's steps and rates."""
+        """Return the manifest with what adapts: H, the codecs, and a fine-tune's steps, rates and budget."""
         manifest = self.manifest
         if not self.is_fine_tune:
             return replace(manifest, adaptive=_link_settings(manifest))
         values = {name: getattr(getattr(manifest, section), name) for name, section in ADAPTIVE_SECTIONS.items()}
-        del values["mu"]
+        if self.has_own_budget:
+            del values["tokens"]
         if self.has_own_rate:
             del values["learning_rate"]
         return replace(manifest, adaptive=replace(_link_settings(manifest), **values))
@@ -166,21 +170,29 @@ class Recipe:
         """Estimate how long equal learners take to train the budget."""
         return total_steps(self.manifest.rules()) * step_seconds / learners
 
-    def job(self, learners: int, step_seconds: float) -> tuple[Job, float]:
-        """Return what equal learners ask of the links, and the steps that each takes, as the syncer would plan it."""
+    @property
+    def smallest_step(self) -> int:
+        """The tokens of one example if sequences are packed, and else those of one sequence."""
+        data = self.manifest.data
+        lengths = [len(example) for source in self.sources for example in source.survey.examples]
+        is_packed = data.chat is not None and data.chat.packing and lengths
+        return min(data.sequence_length, round(fmean(lengths))) if is_packed else data.sequence_length
+
+    def job(self, learners: int, step_seconds: float) -> tuple[Job, FleetPlan]:
+        """Return what equal learners ask of the links, and their plan. Its `step_samples` are a step's tokens."""
         rules = self.adaptive_manifest().rules()
         speeds = {PeerId(str(number)): 1.0 for number in range(learners)}
         plan = fitted(rules, speeds, manifest_plan(rules), is_sticky=False)
-        share = plan.batch_size / self.manifest.data.batch_size if plan.batch_size else 1.0
+        plan = replace(plan, step_samples=max(self.smallest_step, plan.step_samples or rules.tokens_per_step))
         job = job_of(
             rules,
             plan,
             learners=learners,
             num_elements=self.parameters,
-            step_s=share * step_seconds,
-            step_tokens=round(share * rules.tokens_per_step),
+            step_s=step_seconds * plan.step_samples / rules.tokens_per_step,
+            step_tokens=plan.step_samples,
         )
-        return job, total_steps(rules) / (learners * share)
+        return job, plan
 
     def mbit(self, codec: CodecSpec, step_seconds: float) -> float:
         """Estimate one learner's traffic in the direction that uses `codec`, in Mbit/s."""
@@ -193,19 +205,6 @@ class Recipe:
 
     def with_interval(self, steps: int) -> Recipe:
         return replace(self, manifest=replace(self.manifest, sync=replace(self.manifest.sync, interval_steps=steps)))
-
-    def for_one_machine(self) -> Recipe:
-        """Make a fine-tune plain training, in which a learning rate means what it does in other trainers.
-
-        Outer momentum lengthens every step. An adapter's default rate was chosen with it, and makes up for its absence.
-        """
-        if not self.is_fine_tune:
-            return self
-        manifest = self.manifest
-        is_default_lora = manifest.model.lora is not None and not self.has_own_rate
-        gain = manifest.outer.eta / (1 - manifest.outer.mu) if is_default_lora else 1.0
-        inner = replace(manifest.inner, learning_rate=gain * manifest.inner.learning_rate)
-        return replace(self, manifest=replace(manifest, inner=inner, outer=replace(manifest.outer, eta=1.0, mu=0.0)))
 
     def with_sparse_codecs(self) -> Recipe:
         sparse = replace(self.manifest, codec_up=SPARSE_UP, codec_down=SPARSE_DOWN)
@@ -228,6 +227,7 @@ def make_recipe(
     wishes = wishes or RecipeOptions()
     recipe = _corpus_recipe(model, data, wishes, advice or DataAdvice(), on_gpu=on_gpu, note=note)
     recipe = replace(recipe, learners=wishes.learners, has_own_rate=wishes.learning_rate is not None)
+    recipe = replace(recipe, has_own_budget=wishes.epochs is not None)
     return _without_corpus(recipe, data) if wishes.own_data else recipe
 
 
@@ -478,10 +478,11 @@ def choose_settings(
     rate = min(2e-3, 6e-4 * (125e6 / parameters) ** (1 / 3))
     if continues:
         rate = min(1e-4, rate / 6) * (batch * length / 8192) ** 0.5  # noisy small steps undo pretraining
-    if base.model.lora is not None:
-        rate *= LORA_RATE_FACTOR
     if use_muon:
         rate *= MUON_RATE_FACTOR * (SHORT_RUN_RATE_FACTOR if steps < SHORT_RUN_STEPS else 1)
+    has_adapter = base.model.lora is not None
+    rate = _rounded(adapter_rate(steps, parameters), 2) if has_adapter else _rounded(rate, 1)
+    decays_to_zero = use_muon or has_adapter
     interval = max(1, min(96 if on_gpu else 24, steps // MERGES_MIN))
     fragments = 4 if is_small else min(interval, max(4, math.ceil((trained or parameters) / FRAGMENT_PARAMETERS)))
     return replace(
@@ -490,10 +491,10 @@ def choose_settings(
         inner=replace(
             base.inner,
             optimizer="muon" if use_muon else "adamw",
-            learning_rate=wishes.learning_rate or _rounded(rate, 1),
+            learning_rate=wishes.learning_rate or rate,
             warmup_steps=min(steps // 10, 100 if on_gpu else 5 if continues else 20),
-            schedule="linear" if use_muon else base.inner.schedule,
-            final_share=0.0 if use_muon else 0.5 if steps < 2000 else 0.1,
+            schedule="linear" if decays_to_zero else base.inner.schedule,
+            final_share=0.0 if decays_to_zero else 0.5 if steps < 2000 else 0.1,
         ),
         sync=replace(
             base.sync,
@@ -501,7 +502,7 @@ def choose_settings(
             num_fragments=min(base.sync.num_fragments, fragments),
             overlap_steps=0,
         ),
-        outer=base.outer if base.model.lora is None else LORA_OUTER,
+        outer=PLAIN_OUTER if continues else base.outer,
         codec_up_choices=fallbacks(base.codec_up),
         stop=replace(base.stop, tokens=int(_rounded(run_steps * batch * length, 2 if wishes.epochs is None else 3))),
         evaluation=_choose_evaluation(base, parameters, length, on_gpu=on_gpu),

@@ -137,6 +137,24 @@ def test_the_others_train_the_share_of_a_learner_that_dies_with_it(death):
     assert BUDGET <= ending.ledger.tokens_total() <= BUDGET + 2 * 8 * STEP_TOKENS
 
 
+@pytest.mark.parametrize(("budgets", "fewest", "most"), [(8, 4, 12), (400, 85, 101)], ids=["short", "long"])
+def test_learners_that_are_cut_off_train_only_their_lead(budgets, fewest, most):
+    """The outage lasts as long as the short run. In the long one, no learner waits."""
+    outage = PlannedFault(kind="cut", at_ms=10_000, for_ms=50_000)
+    steps = Counter()
+
+    class Counting(Watch):
+        def handled(self, process, event, effects):
+            is_cut_off = outage.at_ms <= run.world.clock.now < outage.at_ms + outage.for_ms
+            steps[process.host.index] += isinstance(event, StepDone) and is_cut_off
+
+    run = Run(plan_of(stop=StopSpec(tokens=budgets * BUDGET, minutes=1.5), faults=(outage,)))
+    run.world.watches += (Counting(),)
+    run.go()
+    learner_steps = [steps[index] for index in range(1, 9)]
+    assert fewest <= min(learner_steps) <= max(learner_steps) <= most
+
+
 def test_a_learner_that_never_submits_stalls_the_run_once():
     ending = Ending(plan_of((*learners(STEP_MS, STEP_MS), HostPlan(step_ms=STEP_MS, never_submits=True))))
     assert ending.codes[Why.CLOSING_MISSED.name] == 1

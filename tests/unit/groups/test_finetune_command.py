@@ -79,14 +79,16 @@ def test_advice_is_a_finetune_command():
     assert str(changed) == "geo-diloco finetune m 'a b.csv' --no-lora --keep-rows x=1 --prompt '{q}' --group lab"
 
 
-@pytest.mark.parametrize(("flags", "factor"), [({}, 2), ({"learning_rate": 0.001}, 1), ({"lora": False}, 1)])
-def test_one_machine_trains_without_an_outer_optimizer(flags, factor):
+@pytest.mark.parametrize("flags", [{}, {"learning_rate": 0.001, "epochs": 2}, {"lora": False}])
+def test_one_machine_trains_without_an_outer_optimizer_and_only_defaults_adapt(flags):
     chosen = {"model": str(models.model_folder(TABLE["model"][0])), "data": ["example"], "lora": True} | flags
-    alone, shared = (private_planner(FinetuneCommand(chosen, []), is_alone=each)(False)[1] for each in (True, False))
-    assert (alone.outer.eta, alone.outer.mu, alone.adaptive.eta) == (1, 0, 1)
-    assert shared.outer.mu > 0
-    assert alone.inner.learning_rate == factor * shared.inner.learning_rate
-    assert alone.admission == shared.admission == "token"
+    manifest = private_planner(FinetuneCommand(chosen, []))(False)[1]
+    rules = manifest.rules()
+    assert (rules.outer.eta, rules.outer.mu) == (1, 0)
+    assert rules.keeps_quality
+    assert (rules.adaptive.learning_rate is None) == ("learning_rate" in flags)
+    assert (rules.adaptive.tokens is None) == ("epochs" in flags)
+    assert manifest.admission == "token"
 
 
 def test_the_example_is_in_the_package_and_yields_to_a_users_file(tmp_path):

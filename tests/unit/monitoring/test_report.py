@@ -19,7 +19,7 @@ def text_of(status):
         ([2.0, 0.010, 0.004, 0.012], {}, "good", ""),  # three times its lowest, and still tiny
         ([2.0, 1.0, 0.8, 0.7], {"known": 4, "kept": 0}, "good", ""),
         ([3.0, 2.9, 2.9, 2.9], {"is_chat": False}, "good", ""),
-        ([3.0, 2.9, 2.9, 2.9], {"has_adapter": True}, "learned_little", "--learning-rate 0.0005"),
+        ([3.0, 2.9, 2.9, 2.9], {"has_adapter": True}, "learned_little", "--learning-rate 0.001"),
         ([3.0, 2.9, 2.9, 2.9], {}, "learned_little", "--epochs 9"),  # all weights bear no higher rate
         ([4.3, 2.5, 1.7], {"repeated_answers": 1.0, "kept": 3}, "undertrained", "--epochs 9"),
         ([4.3, 2.5, 1.7], {"repeated_answers": 0.1}, "good", ""),

@@ -4,8 +4,11 @@ from dataclasses import replace
 
 import pytest
 
+from geo_diloco.protocol.plan import rules_with_plan
 from geo_diloco.protocol.syncer.fleet import FleetView, LearnerView
-from geo_diloco.tuning.fitting import fitted, manifest_plan
+from geo_diloco.tuning.fitting import fitted, job_of, manifest_plan
+from geo_diloco.tuning.links import FleetLinks
+from geo_diloco.tuning.schedule import best_schedule
 from geo_diloco.tuning.tuner import _TermTuner
 from tests.support.script_runs import script_manifest
 
@@ -39,3 +42,12 @@ def test_a_script_runs_plan_grows_at_once_but_waits_for_missing_learners(planned
         num_servers=1,
     )
     assert _TermTuner(fleet, 0).plan(fleet, 0).mu == mu
+
+
+def test_a_short_script_run_of_quick_steps_keeps_eight_merges():
+    rules = script_manifest().rules()
+    plan = replace(manifest_plan(rules), budget=1200, step_samples=8)
+    rules = rules_with_plan(rules, plan)
+    job = job_of(rules, plan, learners=3, num_elements=100, step_s=0.02, step_tokens=8)
+    job = replace(job, usual_steps=100)
+    assert best_schedule(job, FleetLinks(learners=3)).interval_steps == 1200 // 8 // 3 // 8

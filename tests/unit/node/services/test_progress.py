@@ -46,6 +46,7 @@ class Peer:
             "learners": (),
             "waiting": (),
             "training": None,
+            "missing_work": None,
             "uplink": "",
             "election": SimpleNamespace(candidacy="1 of the 2 electors needed are here", dialled=None),
         }
@@ -100,7 +101,7 @@ def test_a_peer_that_has_handed_over_does_not_name_itself_as_the_syncer(peer):
 
 
 def test_a_learner_logs_its_progress_once_a_minute(peer: Peer) -> None:
-    training = SimpleNamespace(step=7, tokens=7168, loss=2.25)
+    training = SimpleNamespace(step=7, tokens=7168, loss=2.25, is_waiting=False)
     assert peer.poll() == []
     peer.logger.merged(MERGED)
     logged = (

@@ -151,4 +151,5 @@ def test_the_recipe_keeps_the_step_size_and_raises_the_rate(tmp_path):
     specs = (ModelSpec(pretrained=str(save_folder(tmp_path)), lora=lora) for lora in (None, LoraSpec()))
     full, lora = (manifest_from_toml(to_toml(make_recipe(s, DataSpec(), on_gpu=False, note=print))) for s in specs)
     assert lora.model.lora == LoraSpec() and lora.data == full.data
-    assert lora.inner.learning_rate == pytest.approx(10 * full.inner.learning_rate)
+    assert lora.inner.learning_rate > 10 * full.inner.learning_rate
+    assert (lora.inner.schedule, lora.inner.final_share) == ("linear", 0)

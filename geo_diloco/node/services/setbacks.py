@@ -1,0 +1,50 @@
+"""Add up a run's outages, so that its last lines and its model card can name them."""
+
+from __future__ import annotations
+
+from geo_diloco.manifest import MonoMs
+from geo_diloco.protocol.reasons import Why
+from geo_diloco.protocol.status import LearnerStatus, PeerStatus
+from geo_diloco.runtime.wire.status import SetbacksInfo
+
+OUTAGE_MS = 15_000
+"""A shorter gap is an ordinary reconnection, or the time between two observations."""
+_SYNCER = ""
+_OUT_OF_TOUCH = (Why.AWAY.name, Why.SILENT.name)
+
+
+class SetbackMeter:
+    """Call `observe` every few seconds. Gaps count once, however many peers they affect."""
+
+    def __init__(self, earlier: SetbacksInfo | None) -> None:
+        """`earlier` is what this peer had seen when it last left."""
+        self._outage_ms = 0 if earlier is None else round(1000 * earlier.outage_s)
+        self._counted_until = MonoMs(0)
+        self._seen_at: dict[str, MonoMs] = {}
+        """When the syncer, and each learner that should be training, was last in touch."""
+
+    def observe(self, learners: tuple[LearnerStatus, ...], now: MonoMs, *, has_syncer: bool, is_over: bool) -> None:
+        """At the run's end, the gaps of those that have not returned count too."""
+        in_touch = {_SYNCER: has_syncer}
+        in_touch |= {each.peer: each.doing.code not in _OUT_OF_TOUCH for each in learners if _should_train(each)}
+        ended = [self._seen_at[peer] for peer in in_touch if peer in self._seen_at and (in_touch[peer] or is_over)]
+        if ended and now - min(ended) >= OUTAGE_MS:
+            self._outage_ms += now - max(min(ended), self._counted_until)
+            self._counted_until = now
+        kept = {peer: self._seen_at[peer] for peer in in_touch if peer in self._seen_at}
+        self._seen_at = kept | {peer: now for peer, is_seen in in_touch.items() if is_seen}
+
+    def info(self, status: PeerStatus) -> SetbacksInfo | None:
+        missing = status.missing_work
+        if not self._outage_ms and missing is None:
+            return None
+        return SetbacksInfo(
+            outage_s=self._outage_ms / 1000,
+            missing_share=0.0 if missing is None else missing.share,
+            missing_learners=0 if missing is None else missing.learners,
+        )
+
+
+def _should_train(learner: LearnerStatus) -> bool:
+    has_stopped = learner.said_goodbye or learner.doing.code in (Why.PAUSED.name, Why.LEAVING.name, Why.EXCLUDED.name)
+    return learner.step > 0 and not has_stopped

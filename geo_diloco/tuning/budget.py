@@ -1,0 +1,116 @@
+"""Keep a fine-tune's quality: lengthen its budget for the fleet, rest useless learners, and fit the rate.
+
+Work that is done keeps the worth that it had. A new fleet therefore rescales only the rest of the budget.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+from math import ceil
+
+from geo_diloco.manifest import MonoMs, PeerId
+from geo_diloco.protocol.plan import FleetPlan, has_adaptive_budget
+from geo_diloco.protocol.syncer.fleet import FleetView
+from geo_diloco.tuning.fitting import rounded, with_resting
+from geo_diloco.tuning.quality import FACTOR_MAX, FleetShape, rate_factor, shape_of, useful_learners
+from geo_diloco.tuning.sharing import own_budget
+
+CHANGE_MIN = 1.05
+"""The budget and the rate change only by this factor or more."""
+SETTLE_MS = 5_000
+"""For how long a change must be wanted once training has begun."""
+REST_SWEEPS = 3
+"""A change of who rests must also be wanted for this many sweeps, in which the links are measured again."""
+SETTLE_SHARE = 0.1
+"""A change that was wanted while this share of one machine's budget was trained waits for neither."""
+
+
+class BudgetKeeper:
+    """Remembers, for one term, the factor for which the rest of the budget was planned."""
+
+    def __init__(self, fleet: FleetView, settled_at: MonoMs) -> None:
+        """Before `settled_at`, learners of the previous term may still be on their way."""
+        self._factor = fleet.rules.stop.tokens / max(1, own_budget(fleet.rules)) or 1.0
+        self._settled_at = settled_at if fleet.num_commits else 0
+        self._change = _Wish(sweeps=0)
+        self._rest = _Wish(sweeps=REST_SWEEPS)
+
+    def plan(
+        self, plan: FleetPlan, fleet: FleetView, speeds: Mapping[PeerId, float], step_tokens: int, now: MonoMs
+    ) -> FleetPlan:
+        """`speeds` are those of the learners that train, and of those that rest. `step_tokens` is a median one's."""
+        if not fleet.rules.stop.tokens:
+            return with_resting(plan, ())
+        if now < self._settled_at:
+            return plan
+        working = [speeds[each.peer] for each in fleet.learners if each.is_expected]
+        shape = shape_of(fleet.rules, plan, working, step_tokens)
+        is_adaptive = has_adaptive_budget(fleet.rules)
+        factor = min(FACTOR_MAX, shape.token_factor) if is_adaptive else 1.0
+        if not fleet.has_begun:
+            plan = _with_warmup(plan, fleet, factor / shape.widening)
+        if not is_adaptive:  # an owner who has set the budget wants every learner
+            return with_resting(plan, ())
+        differs = max(factor, self._factor) >= CHANGE_MIN * min(factor, self._factor)
+        if self._change.is_due(differs, fleet, now) or (differs and not fleet.has_begun):
+            plan = self._with_budget(plan, fleet, factor)
+        resting = _resting(plan, fleet, shape, speeds)
+        return with_resting(plan, resting) if self._rest.is_due(resting != plan.resting, fleet, now) else plan
+
+    def _with_budget(self, plan: FleetPlan, fleet: FleetView, factor: float) -> FleetPlan:
+        rules = fleet.rules
+        if rules.adaptive is not None and rules.adaptive.learning_rate is not None:
+            plan = replace(plan, learning_rate=rounded(rules.adaptive.learning_rate * rate_factor(factor)))
+        trained = _trained(fleet)
+        budget = trained + (rules.stop.tokens - trained) * factor / self._factor
+        self._factor = factor
+        return replace(plan, budget=round(min(max(budget, own_budget(rules)), FACTOR_MAX * own_budget(rules))))
+
+
+class _Wish:
+    """Becomes due once it has been held for `SETTLE_MS` and some sweeps, or for `SETTLE_SHARE`."""
+
+    def __init__(self, *, sweeps: int) -> None:
+        self._sweeps = sweeps
+        self._since: tuple[MonoMs, FleetView] | None = None
+
+    def is_due(self, is_held: bool, fleet: FleetView, now: MonoMs) -> bool:
+        if not is_held:
+            self._since = None
+            return False
+        began_at, first = self._since = self._since or (now, fleet)
+        has_merged = fleet.num_commits - first.num_commits >= self._sweeps * fleet.rules.sync.num_fragments
+        has_waited = now - began_at >= SETTLE_MS and has_merged
+        has_trained = _trained(fleet) - _trained(first) >= SETTLE_SHARE * own_budget(fleet.rules)
+        if has_waited or has_trained:
+            self._since = None
+        return has_waited or has_trained
+
+
+def _trained(fleet: FleetView) -> int:
+    return min(fleet.rules.stop.tokens, fleet.merged_tokens + fleet.unmerged_tokens)
+
+
+def _with_warmup(plan: FleetPlan, fleet: FleetView, kept_steps: float) -> FleetPlan:
+    """Fit the warm-up to a learner that takes this fraction of one machine's steps."""
+    adaptive = fleet.rules.adaptive
+    if adaptive is None or adaptive.warmup_steps is None:
+        return plan
+    return replace(plan, warmup_steps=ceil(adaptive.warmup_steps * min(1.0, kept_steps)))
+
+
+def _resting(plan: FleetPlan, fleet: FleetView, shape: FleetShape, speeds: Mapping[PeerId, float]) -> frozenset[PeerId]:
+    """Return the learners that should rest. Nobody does if the others lack its data."""
+    resting = plan.resting
+    if not fleet.has_begun or fleet.rules.unlike_data:
+        return resting
+    ranked = sorted(speeds, key=lambda peer: (-speeds[peer], peer))
+    count = max(fleet.rules.sync.quorum, useful_learners(shape, [speeds[peer] for peer in ranked]))
+    if count == len(shape.speeds):
+        return resting
+    if count > len(shape.speeds):
+        woken = [peer for peer in ranked if peer in resting][: count - len(shape.speeds)]
+        return resting.difference(woken)
+    working = [peer for peer in ranked if peer not in resting]
+    return resting.intersection(speeds).union(working[count:])

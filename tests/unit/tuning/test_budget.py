@@ -1,0 +1,195 @@
+"""A fine-tune's plan keeps one machine's quality: by its steps, its rates, its budget, and who rests."""
+
+from dataclasses import replace
+
+import pytest
+
+from geo_diloco.config import manifest_from_toml
+from geo_diloco.protocol.amendments import Changes, rules_after
+from geo_diloco.protocol.plan import planned_batch_size, planned_step_tokens, rules_with_plan
+from geo_diloco.protocol.syncer.fleet import FleetView, LearnerView
+from geo_diloco.tuning.quality import FACTOR_MAX, adapter_rate
+from geo_diloco.tuning.tuner import REVIEW_MS, _TermTuner
+
+BUDGET = 200 * 1024
+RATE = 0.001
+TEXT = f"""
+model = {{ factory = "a:b" }}
+data = {{ batch_size = 2, sequence_length = 512 }}
+inner = {{ learning_rate = {RATE} }}
+sync = {{ num_fragments = 4, interval_steps = 16 }}
+outer = {{ eta = 1.0, mu = 0.0 }}
+stop = {{ tokens = {BUDGET} }}
+[adaptive]
+batch_size = 2
+learning_rate = {RATE}
+betas = [0.9, 0.95]
+interval_steps = 16
+mu = 0.0
+tokens = {BUDGET}
+"""
+
+
+class Fleet:
+    """Feeds a tuner the learners that follow its plans. `speeds` has those that are connected."""
+
+    def __init__(self, speeds, rules=None, smallest_step=1):
+        self.speeds = dict(enumerate(speeds))
+        self.manifest_rules = rules or manifest_from_toml(TEXT).rules()
+        self.smallest_step = smallest_step
+        self.plan = None
+        self.commits = 0
+        self.merged = 0
+        self.now = 0
+        self.new_term()
+        self.review(3)
+
+    @property
+    def rules(self):
+        return rules_with_plan(self.manifest_rules, self.plan)
+
+    def new_term(self):
+        self.tuner = _TermTuner(self.view(), self.now)
+
+    def step_of(self, number):
+        return planned_step_tokens(self.rules, self.plan, str(number)) or self.rules.tokens_per_step
+
+    def view(self):
+        resting = self.plan.resting if self.plan else ()
+        learners = [
+            LearnerView(
+                peer=str(number),
+                is_expected=str(number) not in resting,
+                step_tokens=max(self.smallest_step, self.step_of(number)) if self.commits else 0,
+                proven_rate=round(1000 * speed) if self.commits else 0,
+                upload_bytes_per_s=0,
+                download_bytes_per_s=0,
+                round_trip_ms=0,
+                workload=None,
+            )
+            for number, speed in self.speeds.items()
+        ]
+        return FleetView(
+            term=1,
+            rules=self.rules,
+            plan=self.plan,
+            is_at_servers=False,
+            learners=tuple(learners),
+            has_begun=self.commits > 0,
+            progress=self.merged / self.rules.stop.tokens,
+            merged_tokens=self.merged,
+            num_commits=self.commits,
+            num_elements=1000,
+            pace_us=None,
+            merge_ms=0,
+            update_share=1.0,
+            num_servers=1,
+        )
+
+    def review(self, count):
+        for _ in range(count):
+            self.now += REVIEW_MS
+            self.plan = self.tuner.plan(self.view(), self.now)
+
+    def train(self):
+        """Let enough time and commits pass for any change to settle."""
+        for _ in range(40):
+            self.commits += 1
+            self.review(4)
+
+
+def test_one_machine_keeps_the_manifest():
+    fleet = Fleet([1])
+    fleet.train()
+    assert fleet.rules == fleet.manifest_rules
+    assert fleet.step_of(0) == 1024
+
+
+def test_more_learners_split_sequences_and_train_longer_at_a_lower_rate():
+    fleets = [Fleet([1] * count) for count in (2, 4, 8)]
+    budgets = [each.rules.stop.tokens for each in fleets]
+    assert [each.step_of(0) for each in fleets] == [512, 256, 128]
+    assert BUDGET < budgets[0] < budgets[1] < budgets[2] <= FACTOR_MAX * BUDGET
+    assert [each.rules.outer.mu for each in fleets] == [0.293, 0.5, 0.646]
+    for fleet, budget in zip(fleets, budgets, strict=True):
+        assert fleet.rules.inner.learning_rate == pytest.approx(RATE * (BUDGET / budget) ** 0.5, rel=0.01)
+
+
+def test_a_slow_learner_takes_a_smaller_step_and_a_release_reads_whole_sequences():
+    fleet = Fleet([1, 1, 0.1])
+    fleet.train()
+    assert fleet.step_of(2) == pytest.approx(1024 / 21, abs=1)
+    assert [planned_batch_size(fleet.rules, fleet.plan, peer) for peer in "012"] == [1, 1, 1]
+    assert fleet.rules.outer.mu == 0.293
+
+
+def test_steps_that_cannot_be_split_cost_more_tokens():
+    fine = Fleet([1] * 4)
+    coarse = Fleet([1] * 4, smallest_step=1024)
+    for each in (fine, coarse):
+        each.train()
+    assert coarse.rules.stop.tokens > 1.2 * fine.rules.stop.tokens
+
+
+def test_a_new_fleet_changes_only_the_rest_of_the_budget():
+    whole = Fleet([1] * 4)
+    whole.train()
+    late = Fleet([1])
+    late.plan = replace(late.plan, interval_steps=whole.plan.interval_steps)
+    late.train()
+    late.merged = BUDGET // 2
+    late.speeds = whole.speeds
+    late.train()
+    assert late.rules.stop.tokens - BUDGET == pytest.approx((whole.rules.stop.tokens - BUDGET) / 2, rel=0.01)
+
+
+def test_a_new_syncer_keeps_the_budget_while_the_learners_return():
+    fleet = Fleet([1] * 4)
+    fleet.train()
+    before = fleet.rules.stop.tokens
+    fleet.speeds = {0: 1}
+    fleet.new_term()
+    fleet.review(20)
+    assert fleet.rules.stop.tokens == before
+    fleet.train()
+    assert fleet.rules.stop.tokens == pytest.approx(BUDGET, abs=1)
+
+
+def test_learners_that_would_cost_quality_rest_until_they_are_needed():
+    fleet = Fleet([1] * 24, smallest_step=512)
+    fleet.train()
+    resting = fleet.plan.resting
+    assert 12 <= len(resting) < 22
+    assert fleet.rules.stop.tokens <= FACTOR_MAX * BUDGET
+    fleet.train()
+    assert fleet.plan.resting == resting
+    fleet.speeds = {int(peer): 1 for peer in resting}
+    fleet.review(1)
+    assert not fleet.plan.resting
+
+
+def test_no_site_with_its_own_data_rests():
+    fleet = Fleet([1] * 24, replace(manifest_from_toml(TEXT).rules(), unlike_data=True), smallest_step=512)
+    fleet.train()
+    assert not fleet.plan.resting
+
+
+@pytest.mark.parametrize("how", ["edited", "amended", "released"])
+def test_a_budget_that_the_owner_has_set_stays_exact_and_nobody_rests(how):
+    rules = {
+        "edited": manifest_from_toml(TEXT.replace(f"{{ tokens = {BUDGET}", "{ tokens = 100000")).rules(),
+        "amended": rules_after(manifest_from_toml(TEXT).rules(), Changes(tokens=100_000)),
+        "released": manifest_from_toml(TEXT.replace(f"mu = 0.0\ntokens = {BUDGET}", "")).rules(),
+    }[how]
+    fleet = Fleet([1] * 24, rules, smallest_step=512)
+    fleet.train()
+    assert fleet.rules.stop == rules.stop
+    assert not fleet.plan.resting
+    assert bool(fleet.plan.step_samples) == (how != "released")
+
+
+@pytest.mark.parametrize(
+    ("steps", "parameters", "rate"), [(20, 2e6, 1.5e-3), (400, 1e8, 7.5e-4), (20, 1e8, 1e-3), (10**6, 8e9, 4e-4)]
+)
+def test_an_adapters_rate_follows_its_steps_within_safe_limits(steps, parameters, rate):
+    assert adapter_rate(steps, parameters) == pytest.approx(rate)
