@@ -37,6 +37,7 @@ def journeys(seed):
     while missing := feasible_pairs() - _count_pairs(rows).keys():  # with a filter, allpairspy may give up early
         rows.append(_row_with(min(missing), columns, missing))
     _economise(rows, chance)
+    _add_second_learners(rows)
     return [Journey.named(text) for text in [*PINNED, *map("-".join, rows), *REFUSED]]
 
 
@@ -66,3 +67,15 @@ def _economise(rows, chance):
                     options = [name for name in column if is_feasible([*row[:index], name, *row[index + 1 :]])]
                     row[index] = min(chance.sample(options, len(options)), key=_COSTS.get)
             counts.update(pairs_in(row))
+
+
+def _add_second_learners(rows):
+    """Give half of the rows several learners, and keep the pairs of a single one. A takeover needs one or three."""
+    counts = _count_pairs(rows)
+    for row in sorted(rows, key=lambda row: sum(map(_COSTS.get, row))):
+        if 2 * sum(each[-1] == "1" for each in rows) <= len(rows):
+            return
+        own = [(name, "1") for name in row[:-1]]
+        if row[-1] == "1" and "takeover" not in row and all(counts[pair] > 1 for pair in own):
+            counts.subtract(own)
+            row[-1] = "2"

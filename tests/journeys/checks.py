@@ -13,7 +13,7 @@ from geo_diloco.runtime.storage.chain import read_entries
 from geo_diloco.runtime.wire.status import RunStatus
 from tests.journeys import gguf, models, reference, script, task
 
-IMPROVEMENT_MIN = 0.5
+IMPROVEMENT_MIN = 0.7
 """The part of the plain loop's improvement that a run must reach. A busy host merges less often, which costs some."""
 
 
@@ -164,10 +164,37 @@ def report_raises_no_alarm(run, status):
         assert report is None
         return
     assert report.verdict == "good", report
-    if run.syncer != "founder":
-        assert "report: Verdict: Keep this model" in run.log(run.syncer)
+    is_doubtful = False
     if run.journey.data.is_chat:
+        assert report.examples
         assert all(each.expected and each.after for each in report.examples), report
+        is_doubtful = not any(_recites(each) for each in report.examples)  # an answer's first word is chance
+    verdict = "Keep this model only if you like its answers." if is_doubtful else "Keep this model."
+    assert report.summary.startswith(verdict), report
+    if run.journey.network.uses_finetune:
+        assert f"Verdict: {verdict}" in run.log(run.owner)
+    elif run.syncer != "founder":
+        assert f"report: Verdict: {verdict}" in run.log(run.syncer)
+
+
+def _recites(example):
+    right = example.expected.strip()
+    return right.startswith(example.after.strip()[: len(right)])
+
+
+def budget_suits_the_fleet(run, status):
+    """A budget that the owner has set is exact. Several learners lengthen the default one, by at most as much again."""
+    planned = status["schedule"]["stop_tokens"]
+    if run.journey.training.has_defaults and len(run.learners) > 1:
+        assert run.budget < planned <= 2 * run.budget
+    elif not run.journey.data.is_script:
+        assert planned == run.budget
+    assert planned <= status["tokens_total"]
+
+
+def outage_is_named(run, export):
+    assert "The run had an outage" in run.log(run.owner)
+    assert "The run had an outage" in (export.folder / "README.md").read_text()
 
 
 def _script_is_kept(run, status, export):
@@ -182,6 +209,7 @@ def _script_is_kept(run, status, export):
         assert loss == pytest.approx(last, abs=0.01)
     else:
         assert stated <= last + 0.001
+        assert loss <= last + 0.05
     depends_on_first_learner = run.syncer != "founder" or len(run.learners) == 1
     if run.journey.machine.release and depends_on_first_learner:  # a release knows only the chain's last record
         return

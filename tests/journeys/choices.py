@@ -40,6 +40,8 @@ class Training(Choice):
     learning_rate: float
     has_adapter: bool = True
     continues_adapter: bool = False
+    has_defaults: bool = False
+    """Whether the run plans its own rate, budget and sequences. `learning_rate` is then only the plain loop's."""
     epoch_factor: float = 1
     """Scales the budget. A continued adapter must first unlearn other facts, and until then its answers may ramble."""
     init_flags: tuple = ()
@@ -85,8 +87,8 @@ class Network(Choice):
 
 @dataclass(frozen=True, eq=False)
 class Midway(Choice):
-    happen: Callable
-    """Called with the `Run` once its learners are ready. It cannot end until the call returns."""
+    happen: Callable | None
+    """Called with the `Run` once its learners are ready. It cannot end until the call returns. Not for `GroupRun`."""
     needs_standby: bool = False
 
 
@@ -99,6 +101,8 @@ class Output(Choice):
     to_gguf: bool = False
 
 
+DEFAULT_EPOCHS = 3
+"""One machine's, for the plain loop."""
 _EXPERTS = {"num_experts": 4, "num_experts_per_tok": 2, "moe_intermediate_size": 32}
 _SLIDING = {"sliding_window": 16, "query_pre_attn_scalar": 16, "layer_types": ["sliding_attention", "full_attention"]}
 _GEMMA_3 = {"num_hidden_layers": 6, "layer_types": ["sliding_attention"] * 5 + ["full_attention"]}
@@ -162,6 +166,8 @@ TABLE = {
 UNPAIRED = [
     Midway("calm", events.nothing),
     Midway("restart_and_takeover", events.restart_and_take_over, needs_standby=True),
+    # Wide enough to learn the task at the default rate.
+    Model("llama_wide", "llama", "bfloat16", "trained", {"hidden_size": 192, "intermediate_size": 256}),
     Model("llama3", "llama", "bfloat16", "trained", {"rope_parameters": _LLAMA_3}),
     Model("qwen3_5", "qwen3_5", "bfloat16", "untrained", _QWEN_3_5, has_vision=True),
     Model("gemma3", "gemma3", "bfloat16", "trained", _SLIDING | _GEMMA_3, has_vision=True),
@@ -172,7 +178,10 @@ UNPAIRED = [
     Output("gguf", lambda run: run.root / run.syncer, to_gguf=True),
     Network("thinnest", join_flags=("--max-up", "64kbit")),
     Network("finetune", has_relay=True, uses_finetune=True),
-    Fleet("8", 8, epochs=9),
+    Fleet("2", 2, epochs=3),
+    Fleet("8", 8, epochs=6),
+    Training("defaults", 0.0015, has_defaults=True, init_flags=("--lora",)),
+    Midway("founder_asleep", None),
     Data("script", "jsonl", task.write_messages, is_script=True),
 ]
 """Values that only named journeys use, because their pairs would add little or cost too much."""
@@ -183,6 +192,8 @@ PINNED = [
     # The stop token must outlast a run that has no chats.
     "founder_killed-gemma3_base-frugal-continued-text-private-invite-1",
     "learner_killed-llama_bf16-default-lora-messages-private-best-8",
+    # A standby must go on with the budget that the founder has lengthened.
+    "takeover-llama_wide-default-defaults-messages-open-syncer_folder-3",
     "calm-llama_bf16-default-full-messages-thinnest-syncer_folder-1",
     # Script runs. What the script sets must survive each event, and reach each kind of export.
     "takeover-llama_bf16-default-lora-script-relay-syncer_folder-3",
@@ -210,7 +221,8 @@ FINETUNED = [
     "calm-llama_bf16-default-continued-text-finetune-syncer_folder-1",
     "founder_killed-moe_bf16-default-qlora-described-finetune-syncer_folder-3",
     "learner_killed-gpt2_fp32-default-full-messages-finetune-syncer_folder-3",
-    "calm-gemma3_base-default-lora-messages-finetune-syncer_folder-8",
+    "founder_asleep-gemma3_base-default-lora-messages-finetune-syncer_folder-2",
+    "calm-llama_wide-default-defaults-messages-finetune-syncer_folder-8",
 ]
 """Journeys of `finetune`, alone and with a group."""
 
@@ -262,6 +274,8 @@ class Journey:
 
     @property
     def epochs(self):
+        if self.training.has_defaults:
+            return DEFAULT_EPOCHS
         return self.fleet.epochs * self.model.epoch_factor * self.training.epoch_factor
 
     @property

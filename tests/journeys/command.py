@@ -4,6 +4,7 @@
 - The founder stays after the run's end until `MINUTE_IS_OVER` arrives, instead of for a minute.
 - A relay takes its peers to be on different networks, so they do not bypass it.
 - A tiny base can be streamed, although any machine has room for it.
+- A tiny model's small steps can count as efficient, as those of a real model are.
 """
 
 import os
@@ -23,6 +24,8 @@ GROUP_VARIABLE = "JOURNEY_GROUP"
 """Makes the learners that `finetune` and a member start record their steps too."""
 STREAMS_VARIABLE = "JOURNEY_STREAMS"
 """Makes a learner, founder or standby treat a LoRA run's base as too large to hold."""
+SPLITS_VARIABLE = "JOURNEY_SPLITS"
+"""Makes a learner take steps of the planned size, however little of their time goes into the tokens."""
 MINUTE_IS_OVER = signal.SIGUSR1
 _REASON = "the test's allowance is used up"
 
@@ -34,6 +37,10 @@ def read_steps(steps):
 def limit_training(steps):
     from geo_diloco.training.learner.step import Learner
 
+    if SPLITS_VARIABLE in os.environ:
+        from geo_diloco.training.learner import step_size
+
+        step_size.THROUGHPUT_MIN = 0.0
     step = Learner.step
     wait_if_paused = Learner.wait_if_paused
     is_ready = False

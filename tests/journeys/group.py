@@ -3,11 +3,13 @@
 import json
 import math
 import signal
+import time
 from contextlib import nullcontext
 
 from geo_diloco.node import folder_status
+from geo_diloco.node.services.setbacks import OUTAGE_MS
 from tests.journeys import command, task
-from tests.journeys.run import HELD_AT, MIDWAY, PACE_MS, SEQUENCE_LENGTH, Run
+from tests.journeys.run import HELD_AT, MIDWAY, PACE_MS, Run
 from tests.support.forks import FORK_CHILDREN, REPOSITORY
 from tests.support.ports import free_port
 
@@ -79,8 +81,7 @@ class GroupRun(Run):
         """Start the command. Its learners stop before their first step, until `allow` lets them go on."""
         journey = self.journey
         flags = [*journey.data.init_flags, *journey.training.join_flags, *journey.machine.join_flags]
-        flags += ["--epochs", journey.epochs, "--learning-rate", journey.learning_rate]
-        flags += ["--sequence-length", SEQUENCE_LENGTH, "--name", self.owner, "--to", to]
+        flags += [*self.plan_flags(journey.epochs), "--name", self.owner, "--to", to]
         flags += [] if journey.training.has_adapter else ["--no-lora"]
         flags += ["--group", "lab"] if self.has_group else []
         if journey.data.is_chat and journey.model.template == "chatml" and not journey.training.continues_adapter:
@@ -111,13 +112,34 @@ class GroupRun(Run):
 
     def interrupt(self):
         """Bring about the journey's midway event."""
-        if self.journey.midway.name == "founder_killed":
-            self.reach_midway()
-            self.restart(self.owner, self.repeat)
-            assert "resuming" in self.log(self.owner)
-        if self.journey.midway.name == "learner_killed":
-            self.reach_midway()
-            self.restart(self.member_names[0], lambda: self.start_member(self.member_names[0]))
+        events = {
+            "calm": lambda: None,
+            "founder_killed": self._kill_owner,
+            "founder_asleep": self._suspend_owner,
+            "learner_killed": self._kill_member,
+        }
+        events[self.journey.midway.name]()
+
+    def _kill_owner(self):
+        self.reach_midway()
+        self.restart(self.owner, self.repeat)
+        assert "resuming" in self.log(self.owner)
+
+    def _kill_member(self):
+        self.reach_midway()
+        self.restart(self.member_names[0], lambda: self.start_member(self.member_names[0]))
+
+    def _suspend_owner(self):
+        """The learners have time for all the rest of the budget, and must leave some of it."""
+        self.reach_midway()
+        self.processes[self.owner].send_signal(signal.SIGSTOP)
+        try:
+            self.allow(math.inf)
+            time.sleep(OUTAGE_MS / 1000 + 1)
+            self.allow(0)
+        finally:
+            self.processes[self.owner].send_signal(signal.SIGCONT)
+        assert self.trained() < 0.95 * self.budget
 
     def restart(self, name, start, number=signal.SIGKILL):
         before = self._starts_of(name)

@@ -84,7 +84,8 @@ def _train(journey, start):
     steps = round(journey.epochs * len(examples) / ROWS_PER_STEP)
 
     def rate(step):
-        return min(1, (step + 1) / WARMUP_STEPS) * (0.75 + 0.25 * math.cos(math.pi * step / steps))
+        decay = 1 - step / steps if journey.training.has_defaults else 0.75 + 0.25 * math.cos(math.pi * step / steps)
+        return min(1, (step + 1) / WARMUP_STEPS) * decay
 
     schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, rate)
     before = unseen_loss(model, tokenizer, is_chat=is_chat)

@@ -24,7 +24,7 @@ from tests.support.waiting import is_alive
 PLANNED_EPOCHS = 3
 """`init` plans at least 100 steps. The journey then sets its fleet's budget, which may be lower."""
 SEQUENCE_LENGTH = 80
-"""With the default, a step would be one sequence, which ranks, micro-batches and learners cannot divide."""
+"""With the default, a step would be one sequence, which ranks and micro-batches cannot divide."""
 PACE_MS = 80
 """A tiny model's step would otherwise be shorter than a round, and many times longer on a busy host."""
 MIDWAY = 0.25
@@ -58,6 +58,8 @@ class Run(Peers):
             "GEO_DILOCO_THREADS": "1",
             "GLOO_SOCKET_IFNAME": "lo",
         }
+        if journey.training.has_defaults:
+            self._environment[command.SPLITS_VARIABLE] = "1"
 
     # ---- commands
 
@@ -129,8 +131,7 @@ class Run(Peers):
         data = self.root / f"rows.{journey.data.suffix}"
         journey.data.write(data, pairs)
         flags = [*journey.training.init_flags, *journey.network.init_flags, *journey.data.init_flags]
-        flags += ["--epochs", PLANNED_EPOCHS, "--learning-rate", journey.learning_rate]
-        flags += ["--sequence-length", SEQUENCE_LENGTH]
+        flags += self.plan_flags(PLANNED_EPOCHS)
         if journey.data.is_chat and journey.model.template == "chatml" and not journey.training.continues_adapter:
             flags += ["--chat-template", "chatml"]
         if journey.data.stays_on_site:
@@ -141,6 +142,11 @@ class Run(Peers):
         if self.ended("init"):
             raise Refused(self.log("init"))
         self._edit_manifest(epochs)
+
+    def plan_flags(self, epochs):
+        if self.journey.training.has_defaults:
+            return []
+        return ["--epochs", epochs, "--learning-rate", self.journey.learning_rate, "--sequence-length", SEQUENCE_LENGTH]
 
     def _init_script(self, epochs):
         flags = *self.journey.training.init_flags, *self.journey.network.init_flags
@@ -155,8 +161,6 @@ class Run(Peers):
         else:
             self.budget = int(tomllib.loads(text)["stop"]["tokens"] * epochs / PLANNED_EPOCHS)
             text = re.sub(r"(?m)^tokens = .*", f"tokens = {self.budget}", text)
-        if self.journey.adapts_router:
-            text = re.sub(r"(?m)^final_share = .*", "final_share = 0.1", text)
         if self.journey.midway.needs_standby:
             text += "\n[election]\none_machine = true\n"
         manifest.write_text(text)

@@ -5,7 +5,7 @@ import itertools
 import pytest
 
 from tests.journeys import cases
-from tests.journeys.choices import IMPOSSIBLE, REFUSED, TABLE, UNPAIRED
+from tests.journeys.choices import IMPOSSIBLE, PINNED, REFUSED, TABLE, UNPAIRED
 
 NAMES = [each.name for column in (*TABLE.values(), UNPAIRED) for each in column]
 
@@ -21,6 +21,12 @@ def test_every_pair_is_trained_refused_or_declared_impossible(seed):
             pair = {first.name, second.name}
             is_refused = any(pair == names for names, _ in REFUSED.values())
             assert pair in IMPOSSIBLE or any(pair <= row for row in (refused if is_refused else rows)), pair
+
+
+@pytest.mark.parametrize("seed", [cases.SEED, cases.SEED + 1])
+def test_half_of_the_generated_journeys_have_several_learners(seed):
+    generated = [each for each in cases.journeys(seed) if str(each) not in (*PINNED, *REFUSED)]
+    assert 2 * sum(each.fleet.size > 1 for each in generated) >= len(generated)
 
 
 def test_a_seed_selects_the_journeys():

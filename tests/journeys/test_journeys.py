@@ -55,6 +55,7 @@ def test_journey(journey, tmp_path):
             checks.multimodal_class_agrees(journey, *exports)
         if journey.output.to_gguf:
             checks.llama_cpp_agrees(run, exports[-1])
+        checks.budget_suits_the_fleet(run, status)
         checks.bases_were_streamed(run)
         checks.reported_loss_is_true(run, status, exports[-1])
         checks.report_raises_no_alarm(run, status)
@@ -76,11 +77,13 @@ def test_finetune_journey(journey, tmp_path):
 
         export = checks.Export(tmp_path / "model")
         status = run.ask("status", run.folder)
-        assert "Verdict: Keep this model" in run.log(run.owner)
         assert export.facts["final"]
         assert not (export.folder / "adapter_config.json").exists()
         checks.answers_stop(journey, export)
         checks.members_are_credited(run, status)
+        checks.budget_suits_the_fleet(run, status)
+        if journey.midway.name == "founder_asleep":
+            checks.outage_is_named(run, export)
         checks.report_raises_no_alarm(run, status)
         assert run.ask("replay", run.folder)["divergence"] is None
         run.disband()
