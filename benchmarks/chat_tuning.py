@@ -118,7 +118,7 @@ def trl_job(path: Path) -> dict[str, Any]:
         "per_device_train_batch_size": round(manifest.data.batch_size * len(examples) / len(rows)),
         "num_train_epochs": round(manifest.stop.tokens / (len(rows) * manifest.data.sequence_length)),
         "learning_rate": inner.learning_rate,
-        "lr_scheduler_kwargs": {"min_lr_rate": inner.final_share},
+        "lr_scheduler_type": inner.schedule,
         "warmup_steps": inner.warmup_steps,
         "weight_decay": inner.weight_decay,
         "adam_beta2": inner.betas[1],

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import csv
 import json
 import random
 import sysconfig
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -20,34 +22,93 @@ STEP_S = 2.7
 UP_MBIT = 20.0
 COPY_S = 8.0
 """The time in which a home uplink carries that model's adapter of rank 16 once."""
+RANK = 64
+"""Links shrink with the adapter. With the default rank, control messages would fill them."""
 TEST_ROWS = 150
+ANSWER_ROWS = 250
+PROMPT_TOPICS = 12
+PROMPT_EXAMPLES = 20
+"""With this many examples, a prompt of the `prompts` job fills almost half of a step."""
 CODE_CHARACTERS = 600
+SCORED_ROWS = 16
 
 Row = dict[str, Any]
+Rows = tuple[list[Row], list[Row]]
+"""Those to train on, and those to score."""
+
+
+def _chat(prompt: str, answer: str, system: str = "") -> Row:
+    turns = {"system": system, "user": prompt, "assistant": answer}
+    return {"messages": [{"role": role, "content": text} for role, text in turns.items() if text]}
+
+
+def _questions(data: Path) -> Rows:
+    def read(part: str) -> list[Row]:
+        with (data / f"banking_{part}.csv").open(newline="", encoding="utf-8") as file:
+            return list(csv.DictReader(file))
+
+    return read("train"), read("test")
+
+
+def _topic_rows(data: Path) -> Rows:
+    train, test = ([_chat(row["text"], row["category"], "Classify.") for row in rows] for rows in _questions(data))
+    return train, test
+
+
+def _prompt_rows(data: Path) -> Rows:
+    """Put the shortest question of each of some topics before the one to classify."""
+    train, test = _questions(data)
+    topics = random.Random(0).sample(sorted({row["category"] for row in train}), PROMPT_EXAMPLES)
+    by_length = sorted(train, key=lambda row: len(row["text"]))
+    shown = [next(row for row in by_length if row["category"] == topic) for topic in topics]
+    system = "Name the topic, as in these examples." + "".join(f"\n{row['text']} - {row['category']}" for row in shown)
+
+    def chats(rows: list[Row]) -> list[Row]:
+        asked = (row for row in rows if row["category"] in topics[:PROMPT_TOPICS])
+        return [_chat(row["text"], row["category"], system) for row in asked]
+
+    return chats([row for row in train if row not in shown]), chats(test)
+
+
+def _answer_rows(data: Path) -> Rows:
+    def read(part: str, count: int) -> list[Row]:
+        lines = (data / f"gsm8k_{part}.jsonl").read_text(encoding="utf-8").splitlines()[:count]
+        return [_chat(row["question"], row["answer"]) for row in map(json.loads, lines)]
+
+    return read("train", ANSWER_ROWS), read("test", TEST_ROWS)
+
+
+def _library_rows(data: Path) -> Rows:
+    files = sorted(Path(sysconfig.get_paths()["stdlib"]).glob("*.py"))
+    unseen = files[::10]
+    return _code_rows([each for each in files if each not in unseen], 4000), _code_rows(unseen, TEST_ROWS)
+
+
+def _code_rows(files: list[Path], count: int) -> list[Row]:
+    text = "".join(" ".join(each.read_text(encoding="utf-8").split()) for each in files)
+    pieces = [text[start : start + CODE_CHARACTERS] for start in range(0, len(text), CODE_CHARACTERS)]
+    return [{"text": piece} for piece in random.Random(0).sample(pieces, count)]
 
 
 @dataclass(frozen=True, kw_only=True)
 class Job:
-    model: str
-    layers: int | None = None
-    rank: int
-    """Large enough that control messages hardly count."""
-    rows: int
-    sequence_length: int
-    is_chat: bool = False
-    is_code: bool = False
-    steps: int | None = None
-    """The budget in full steps, if it is not one epoch."""
+    rows: Callable[[Path], Rows]
+    has_labels: bool = False
+    """Whether the job is judged by exact answers, and not by the loss."""
     pace: float
     """How many emulated devices this machine can compute for. It sets the speed of the emulation's clock."""
+    layers: int | None = None
+    sequence_length: int | None = None
+    batch_size: int | None = None
+    steps: int | None = None
+    """These replace the defaults, to make a long run cheap."""
 
 
 JOBS = {
-    "short": Job(model=SMALL_MODEL, rank=64, rows=1500, sequence_length=128, pace=4.5),
-    "long": Job(model=SMALL_MODEL, layers=2, rank=64, rows=4000, sequence_length=32, is_code=True, steps=2750, pace=32),
-    "chat": Job(
-        model="HuggingFaceTB/SmolLM2-135M", layers=1, rank=64, rows=600, sequence_length=256, is_chat=True, pace=4
-    ),
+    "topics": Job(rows=_topic_rows, has_labels=True, pace=8),
+    "answers": Job(rows=_answer_rows, pace=8),
+    "prompts": Job(rows=_prompt_rows, has_labels=True, pace=8),
+    "long": Job(rows=_library_rows, pace=32, layers=2, sequence_length=32, batch_size=8, steps=2750),
 }
 
 
@@ -69,45 +130,29 @@ def write_small_model(folder: Path, name: str = SMALL_MODEL, layers: int | None 
     model.save_pretrained(folder)
 
 
-def rows_of(job: Job, train: Path, test: Path) -> tuple[list[Row], list[Row]]:
-    """Return the rows to train on and those to score. The files hold questions and answers."""
-    if job.is_code:
-        files = sorted(Path(sysconfig.get_paths()["stdlib"]).glob("*.py"))
-        unseen = files[::10]
-        return _code_rows([each for each in files if each not in unseen], job.rows), _code_rows(unseen, TEST_ROWS)
-    return _answer_rows(job, train, job.rows), _answer_rows(job, test, TEST_ROWS)
-
-
-def _answer_rows(job: Job, path: Path, count: int) -> list[Row]:
-    rows = [json.loads(line) for line in path.read_text().splitlines()[:count]]
-    return rows if job.is_chat else [{"text": f"{row['question']}\n{row['answer']}"} for row in rows]
-
-
-def _code_rows(files: list[Path], count: int) -> list[Row]:
-    text = "".join(" ".join(each.read_text(encoding="utf-8").split()) for each in files)
-    pieces = [text[start : start + CODE_CHARACTERS] for start in range(0, len(text), CODE_CHARACTERS)]
-    return [{"text": piece} for piece in random.Random(0).sample(pieces, count)]
-
-
 @torch.no_grad()
-def score(job: Job, export: Path, rows: list[Row]) -> float:
-    """Return the mean loss per token on the start of each text, or on each chat's answer."""
+def score(job: Job, export: Path, rows: list[Row]) -> dict[str, float]:
+    """Return the loss per token of the answers or texts, and the share of rows that greedy decoding gets exactly."""
     tokenizer = AutoTokenizer.from_pretrained(export)
     model = AutoModelForCausalLM.from_pretrained(export, dtype=torch.float32).eval()
-    total = 0.0
-    count = 0
-    for row in rows:
-        ids, start = _chat_ids(row, tokenizer) if job.is_chat else (tokenizer(row["text"])["input_ids"], 1)
-        ids = ids[: job.sequence_length]
-        logits = model(input_ids=torch.tensor([ids])).logits[0, start - 1 : -1]
-        targets = torch.tensor(ids[start:], dtype=torch.long)
-        total += torch.nn.functional.cross_entropy(logits, targets, reduction="sum").item()
-        count += len(targets)
-    return round(total / count, 4)
+    examples = sorted((_encoded(job, row, tokenizer) for row in rows), key=lambda each: len(each[0]))
+    losses = []
+    exact = 0
+    for first in range(0, len(examples), SCORED_ROWS):
+        some = examples[first : first + SCORED_ROWS]
+        padded = torch.nn.utils.rnn.pad_sequence([torch.tensor(ids) for ids, _ in some], batch_first=True)
+        for states, (ids, start) in zip(model.base_model(input_ids=padded).last_hidden_state, some, strict=True):
+            logits = model.get_output_embeddings()(states[start - 1 : len(ids) - 1])
+            targets = torch.tensor(ids[start:])
+            losses.append(torch.nn.functional.cross_entropy(logits, targets, reduction="none"))
+            exact += bool((logits.argmax(dim=-1) == targets).all())
+    return {"loss": round(torch.cat(losses).mean().item(), 4), "exact": round(exact / len(rows), 4)}
 
 
-def _chat_ids(row: Row, tokenizer: Any) -> tuple[list[int], int]:
-    """Return a chat's token ids, and the position at which its answer begins."""
-    turns = [{"role": "user", "content": row["question"]}, {"role": "assistant", "content": row["answer"]}]
-    prompt = tokenizer.apply_chat_template(turns[:1], add_generation_prompt=True)["input_ids"]
-    return tokenizer.apply_chat_template(turns)["input_ids"], len(prompt)
+def _encoded(job: Job, row: Row, tokenizer: Any) -> tuple[list[int], int]:
+    """Return a row's token ids up to the end of its answer, and the position of the first one to score."""
+    if "text" in row:
+        return tokenizer(row["text"])["input_ids"][: job.sequence_length], 1
+    prompt = tokenizer.apply_chat_template(row["messages"][:-1], add_generation_prompt=True)["input_ids"]
+    ids = tokenizer.apply_chat_template(row["messages"])["input_ids"]
+    return ids[: ids.index(tokenizer.eos_token_id, len(prompt)) + 1], len(prompt)

@@ -1,88 +1,73 @@
-"""Print the fleet benchmark's table from its stored results, and draw the README's plot.
+"""Print the fleet benchmark's table from its stored results.
 
-    python -m benchmarks.fleet.report --plot docs/images/fleet.svg
+    python -m benchmarks.fleet.report
 
-A speed-up is the time in which one learner reaches a fleet's loss, over the fleet's time. It is interpolated between
-runs of one learner with shorter budgets, at the learning rate that was best for the whole budget.
+A row has the mean of an arm's seeds. It is compared with the mean of one machine with default flags.
 """
 
 from __future__ import annotations
 
 import argparse
 import json
+from collections import defaultdict
 from pathlib import Path
+from statistics import fmean
 from typing import Any
 
-import numpy as np
+from benchmarks.fleet.jobs import JOBS
+from geo_diloco.version import __version__
 
 RESULTS = Path(__file__).with_name("results.jsonl")
+_REMARKS = {
+    "version": (__version__, "version {}"),
+    "rate": (1, "rate x{:g}"),
+    "outage": (0, "link down for {:g} s"),
+    "sleep": (0, "asleep for {:g} s"),
+    "slow": (1, "one {:g} times as slow"),
+    "late": (0, "one joins at the half"),
+}
+"""Each setting's usual value, and how to name another."""
 
 Result = dict[str, Any]
 
 
-def baseline(results: list[Result]) -> list[Result]:
-    """Return one learner's runs at its best rate, from the whole budget to the shortest."""
-    alone = [each for each in results if each["learners"] == 1 and each["step"] == 1]
-    best = min((each for each in alone if each["budget"] == 1), key=lambda each: each["loss"])
-    return sorted((each for each in alone if each["rate"] == best["rate"]), key=lambda each: -each["budget"])
-
-
-def speed_up(result: Result, alone: list[Result]) -> float:
-    """A loss beyond those of the runs `alone` counts as the nearest of them."""
-    losses = [each["loss"] for each in alone]
-    log_seconds = np.interp(result["loss"], losses, np.log([each["seconds"] for each in alone]))
-    return float(np.exp(log_seconds) / result["seconds"])
-
-
 def label_of(result: Result) -> str:
-    if result["learners"] > 1:
-        remarks = {"no relay": not result["relay"], "unscaled control": not result["scaled"]}
-        return ", ".join([f"{result['learners']} learners", *(text for text, holds in remarks.items() if holds)])
-    changes = [f"{name} x{result[name]:g}" for name in ("rate", "budget", "step") if result[name] != 1]
-    return ", ".join(["1 learner", *changes])
+    remarks = (text.format(result[name]) for name, (usual, text) in _REMARKS.items() if result[name] != usual)
+    return ", ".join([str(result["learners"]), *remarks])
+
+
+def mean_of(runs: list[Result], name: str) -> float:
+    return fmean(each[name] for each in runs)
+
+
+def row_of(runs: list[Result], alone: list[Result]) -> list[str]:
+    job = runs[0]["job"]
+    quality = f"{mean_of(runs, 'loss'):.3f}"
+    difference = f"{mean_of(runs, 'loss') / mean_of(alone, 'loss') - 1:+.1%}"
+    if JOBS[job].has_labels:
+        quality = f"{mean_of(runs, 'exact'):.1%}"
+        difference = f"{100 * (mean_of(runs, 'exact') - mean_of(alone, 'exact')):+.1f}"
+    speed_ups = sorted(mean_of(alone, "seconds") / each["seconds"] for each in runs)
+    speed_up = " to ".join(dict.fromkeys(f"{each:.1f}" for each in (speed_ups[0], speed_ups[-1])))
+    cells = [job, label_of(runs[0]), str(len(runs)), quality, "" if runs is alone else difference]
+    cells += [f"{mean_of(runs, 'token_factor'):.2f}", f"{mean_of(runs, 'seconds'):,.0f}"]
+    return [*cells, speed_up if runs[0]["learners"] > 1 else ""]
 
 
 def table(results: list[Result]) -> list[str]:
-    lines = ["| Job | Arm | Seconds | Loss | Over one learner's | Speed-up | Join, s | Copies sent |"]
-    lines.append("|---|---|--:|--:|--:|--:|--:|--:|")
-    for job in dict.fromkeys(each["job"] for each in results):
-        rows = [each for each in results if each["job"] == job]
-        alone = baseline(rows)
-        for row in sorted(rows, key=lambda each: (each["learners"], -each["relay"], each["step"], -each["budget"])):
-            cells = [job, label_of(row), f"{row['seconds']:,.0f}", f"{row['loss']:.3f}"]
-            cells.append(f"{row['loss'] / alone[0]['loss'] - 1:+.1%}")
-            is_fleet = row["learners"] > 1
-            fleet = [f"{speed_up(row, alone):.1f}", f"{row['join_seconds'] or 0:.0f}", str(row["founder_copies"] or "")]
-            lines.append(f"| {' | '.join(cells + (fleet if is_fleet else [''] * 3))} |")
-    return lines
-
-
-def plot(results: list[Result], path: Path) -> None:
-    from matplotlib.figure import Figure
-
-    figure = Figure(figsize=(6.4, 3.4), layout="constrained")
-    axes = figure.subplots()
-    alone = baseline(results)
-    times = [each["seconds"] for each in alone]
-    axes.plot(times, [each["loss"] for each in alone], marker=".", color="grey", label="1 learner, by budget")
-    for label in sorted({label_of(each) for each in results if each["learners"] > 1}):
-        runs = [each for each in results if label_of(each) == label]
-        axes.plot([each["seconds"] for each in runs], [each["loss"] for each in runs], "o", label=label)
-    axes.set(xlabel="Seconds by the clock, on emulated devices and home links", ylabel="Final loss on unseen rows")
-    axes.set_xlim(left=0)
-    axes.legend(frameon=False)
-    figure.savefig(path, metadata={"Date": None})
+    arms: dict[tuple[str, str], list[Result]] = defaultdict(list)
+    for each in sorted(results, key=lambda each: (list(JOBS).index(each["job"]), each["learners"], label_of(each))):
+        arms[each["job"], label_of(each)].append(each)
+    rows = [row_of(runs, arms[job, "1"]) for (job, _), runs in arms.items()]
+    heading = "| Job | Machines | Seeds | Exact, or loss | Against one machine | Tokens | Seconds | Speed-up |"
+    return [heading, "|---|---|--:|--:|--:|--:|--:|--:|", *(f"| {' | '.join(row)} |" for row in rows)]
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--results", type=Path, default=RESULTS)
-    parser.add_argument("--plot", type=Path, help="draw the short job")
-    options = parser.parse_args()
-    results = [json.loads(line) for line in options.results.read_text().splitlines()]
+    results = [json.loads(line) for line in parser.parse_args().results.read_text().splitlines()]
     print("\n".join(table(results)))
-    if options.plot:
-        plot([each for each in results if each["job"] == "short"], options.plot)
 
 
 if __name__ == "__main__":

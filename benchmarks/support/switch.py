@@ -25,6 +25,8 @@ from typing import Any
 
 PACKET_BYTES_MAX = 65_536
 FULL_BYTES = 1400
+MESSAGE_PACKETS = 8
+"""A short message has at most this many full packets."""
 FLOW = slice(12, 24)
 """The addresses and ports in a packet."""
 BURST = 64
@@ -46,7 +48,9 @@ class Line:
     """The link receives this many times as fast as it sends."""
     queue_s: float = QUEUE_S
     short_weight: float = 1.0
-    """The factor on the size of a packet that is not full. A scaled-down model needs scaled-down control messages."""
+    """The factor on the size of a short message. A scaled-down model needs scaled-down control messages."""
+    _full_packets: dict[bytes, int] = field(default_factory=dict)
+    """How many full packets each connection has sent since its last short one, which ended a message."""
     flow_packets: int = 0
     """A full queue still takes this many packets of each connection, as a router with fair queueing does."""
     _departures: dict[bytes, deque[float]] = field(default_factory=dict)
@@ -62,14 +66,19 @@ class Line:
         """Queue a packet, and return when it leaves the link, or None if the queue is full."""
         if not self.bytes_per_s:
             return now
-        is_scaled = size < FULL_BYTES and self.short_weight < 1
-        size = ceil(self.short_weight * size) if is_scaled else size
+        full_packets = self._full_packets.get(flow, 0) + 1 if size >= FULL_BYTES else 0
+        is_scaled = full_packets <= MESSAGE_PACKETS and self.short_weight < 1
+        if is_scaled:
+            size = ceil(self.short_weight * size)
+        elif full_packets == MESSAGE_PACKETS + 1:  # a long message after all, so its start is charged now
+            size += round(MESSAGE_PACKETS * size * (1 - self.short_weight))
         latest = self._departures.setdefault(flow if self.flow_packets else b"", deque(maxlen=self.flow_packets))
         is_within_share = sum(at > now for at in latest) < self.flow_packets
         begins = max(now, self.free_at[direction])
         if begins - now > self.queue_s and not (is_scaled or is_within_share):
             self.dropped[direction] += size
             return None
+        self._full_packets[flow] = full_packets
         self.carried[direction] += size
         self.free_at[direction] = begins + size / self.bytes_per_s / (self.down_factor if direction else 1)
         latest.append(self.free_at[direction])

@@ -22,7 +22,6 @@ def train(job: dict[str, Any], tokenizer: Any, folder: Path) -> Any:
 
     arguments = SFTConfig(
         output_dir=str(folder),
-        lr_scheduler_type="cosine_with_min_lr",
         use_cpu=not torch.cuda.is_available(),
         gradient_checkpointing=False,
         save_strategy="no",
