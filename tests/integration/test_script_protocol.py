@@ -127,6 +127,7 @@ def test_a_latecomer_a_handover_finish_and_extend(tmp_path):
             until(lambda: founder.commits > 4 and standby.handle, a, standby)
             with NoisyLearner(tmp_path / "b", invite, 9000, declared=1) as b:
                 until(lambda: founder.handle.status()["rules"]["mu"]["value"] > 0 and founder.commits > 40, a, b)
+                until(lambda: founder.handle.status()["election"]["standbys"], a, b, standby)
                 before = founder.handle.status()["reported"]["curve"]
                 hand_over(folder)
                 until(lambda: len(standby.handle.status()["reported"]["curve"]) > len(before) + 3, a, b, standby)
