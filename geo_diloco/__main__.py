@@ -14,7 +14,7 @@ import sys
 import threading
 from types import FrameType
 
-from geo_diloco.system import HANGUP, outlive_terminal, stop_signals
+from geo_diloco.system import outlive_terminal, raise_on_signals, stop_signals
 
 TAKES_PART = frozenset({"bootstrap", "relay", "start", "join"})
 """Commands that run until told to leave. Of the others, who is interrupted has not done what was asked."""
@@ -61,8 +61,7 @@ def begin_to_listen(command: str) -> None:
             signal.signal(number, _leave_at_once)
         atexit.register(_stop_listening)
     else:
-        for number in set(stop_signals()) - {signal.SIGINT}:
-            signal.signal(number, _stop)
+        raise_on_signals()
 
 
 def _leave_at_once(number: int, frame: FrameType | None) -> None:
@@ -75,13 +74,6 @@ def _stop_listening() -> None:
     """The interpreter's own end would put the system's defaults back: killed by a signal, after all was done."""
     for number in stop_signals():
         signal.signal(number, signal.SIG_IGN)
-
-
-def _stop(number: int, frame: FrameType | None) -> None:
-    if number == HANGUP:
-        signal.signal(number, signal.SIG_IGN)  # it often arrives twice, and must not interrupt the cleanup
-        outlive_terminal(hung_up=True)
-    raise SystemExit(128 + number)
 
 
 if __name__ == "__main__":

@@ -21,10 +21,10 @@ from benchmarks.support.namespaces import enter_namespace
 from geo_diloco import system
 from geo_diloco.__main__ import main
 from geo_diloco.config import peer_config_from
+from geo_diloco.groups import learner, process
+from geo_diloco.groups.runs.serving import ServedRun
 from geo_diloco.manifest import RunManifest
 from geo_diloco.runtime.bootstrap.relay import server
-from geo_diloco.tools.finetune.session import FineTune
-from geo_diloco.tools.group import learner, process
 from geo_diloco.training.loop import builtin
 
 PRELOADED = [
@@ -41,8 +41,8 @@ PRELOADED = [
 """Peers are forked after these imports, which would take minutes for ten processes on two cores."""
 SLACK_S = 0.3
 """A device may make up for this much lost time, or for one pass, since the real computation takes time too."""
-SPARE_LEARNERS = 3
-"""A member starts one process to describe its device, one to train, and another after a long outage."""
+SPARE_LEARNERS = 4
+"""A member starts processes to describe its device, to train, to train after a long outage, and to stand by."""
 POLL_S = 0.05
 
 
@@ -159,7 +159,9 @@ class Variation:
     seed: int
     rate: float
 
-    def apply(self, manifest: RunManifest) -> RunManifest:
+    def apply(self, manifest: RunManifest | Path) -> RunManifest | Path:
+        if isinstance(manifest, Path):  # a run that resumes
+            return manifest
         job = self.job
         lora = manifest.model.lora and replace(manifest.model.lora, rank=RANK)
         data = replace(manifest.data, seed=self.seed, batch_size=job.batch_size or manifest.data.batch_size)
@@ -191,7 +193,7 @@ def run_command(namespace: str, log: Path, words: list[str], device: Device | No
             spares.append(SpareLearner(device, spares))
         process.start_detached = lambda command, **_: spares.pop().start(command)
     server._is_same_site = lambda *_: False  # the emulated homes have neighbouring addresses
-    train = FineTune.train
-    FineTune.train = lambda self, manifest, *more: train(self, variation.apply(manifest), *more)
+    serve = ServedRun.serve
+    ServedRun.serve = lambda self, manifest, *more: serve(self, variation.apply(manifest), *more)
     sys.argv = ["geo-diloco", *words]
     main()

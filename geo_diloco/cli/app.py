@@ -21,7 +21,7 @@ from geo_diloco.errors import GeoDilocoError, UserError
 
 _COMMANDS = {
     "demo": "demo.command:demo",
-    "finetune": "finetune.command:finetune",
+    "finetune": "finetune:finetune",
     "group": "group:app",
     "relay": "bootstrap:relay",
     "bootstrap": "bootstrap:bootstrap",

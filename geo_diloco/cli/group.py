@@ -17,10 +17,10 @@ if TYPE_CHECKING:
     from geo_diloco.runtime.wire.group import GroupInvite
 
 GROUP_PORT = 31342
-_NOT_FOR_MEMBERS = ("relay", "announce", "data_dir", "parallel", "backup", "contacts", "bootstraps")
+_NOT_FOR_MEMBERS = ("data_dir", "backup", "contacts", "bootstraps")
 
 app = typer.Typer(
-    help="Create and manage a group: machines that join once, and then train each of your fine-tunes.",
+    help="Create and manage a group: machines that join once, and then train each of your runs.",
     add_completion=False,
     no_args_is_help=True,
     rich_markup_mode=None,
@@ -54,8 +54,8 @@ def create(
     For a group that exists, print the invite again. With flags, change how its members reach this machine.
     """
     from geo_diloco.config import load_peer_config
-    from geo_diloco.tools.group.admin import create_group
-    from geo_diloco.tools.group.folder import GroupFolder
+    from geo_diloco.groups.admin import create_group
+    from geo_diloco.groups.folder import GroupFolder
 
     folder = GroupFolder(name)
     has_address = relay or announce or port_mapping or port != GROUP_PORT
@@ -79,8 +79,8 @@ def members(
     as_json: AsJson = False,
 ) -> None:
     """Show the members, with their devices, states and contributions."""
-    from geo_diloco.tools.group.admin import list_members
-    from geo_diloco.tools.group.folder import GroupFolder
+    from geo_diloco.groups.admin import list_members
+    from geo_diloco.groups.folder import GroupFolder
 
     folder = GroupFolder.existing(name)
     found = list_members(folder, warn)
@@ -95,12 +95,32 @@ def members(
 def _table(found: Sequence[Mapping[str, Any]]) -> str:
     from geo_diloco.common.observability import printable
 
-    rows = [("ID", "NAME", "DEVICE", "RUNS", "TOKENS", "STATE")]
+    rows = [("ID", "NAME", "DEVICE", "RUNS", "TOKENS", "TRUSTED", "STATE")]
     for each in found:
         state = f"{each['state']}: {each['detail']}" if each["detail"] else each["state"]
-        rows.append((each["id"][:8], each["name"], each["device"], str(each["runs"]), f"{each['tokens']:,}", state))
+        counts = str(each["runs"]), f"{each['tokens']:,}"
+        rows.append((each["id"][:8], each["name"], each["device"], *counts, "yes" if each["trusted"] else "no", state))
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     return "\n".join(printable("  ".join(map(str.ljust, row, widths)).rstrip()) for row in rows)
+
+
+@app.command()
+def trust(
+    name: Annotated[str, typer.Argument(help="The group's name.")],
+    members: Annotated[list[str], typer.Argument(help="The members' names or ids, from `group members`.")],
+    revoke: Annotated[bool, typer.Option("--revoke", help="Take the trust back, also in the current run.")] = False,
+) -> None:
+    """Let members take over as the syncer, so that your runs go on while this machine is off.
+
+    A trusted member merges everybody's work, and keeps the model until you collect it. It could spoil that model.
+    """
+    from geo_diloco.common.observability import printable
+    from geo_diloco.groups.admin import change_trust
+    from geo_diloco.groups.folder import GroupFolder
+
+    change_trust(GroupFolder.existing(name), members, is_trusted=not revoke, warn=warn)
+    names = printable(", ".join(members))
+    answer(f"{names} may no longer take over" if revoke else f"{names} may now take over the runs of {name}")
 
 
 @app.command()
@@ -114,10 +134,12 @@ def remove(
     The invite is replaced, so that it cannot return. The other members stay.
     """
     from geo_diloco.common.observability import printable
-    from geo_diloco.tools.group.folder import GroupFolder
+    from geo_diloco.groups.admin import revoke_in_detached_run
+    from geo_diloco.groups.folder import GroupFolder
 
     folder = GroupFolder.existing(None if member is None else name)
     removed = folder.remove_member(name if member is None else member)
+    revoke_in_detached_run(folder, warn)
     invite = folder.invite().to_string()
     if as_json:
         answer(json.dumps({"removed": removed.name, "invite": invite}))
@@ -138,8 +160,8 @@ def leave(
 
     This stops the member, deletes its key and its cached models, and undoes `join --at-login`.
     """
-    from geo_diloco.tools.group.member import leave_group
-    from geo_diloco.tools.group.membership import MemberFolder
+    from geo_diloco.groups.member import leave_group
+    from geo_diloco.groups.membership import MemberFolder
 
     membership = MemberFolder.existing(name)
     leave_group(membership)
@@ -149,11 +171,24 @@ def leave(
 def join_group(invite: GroupInvite, settings: PeerConfig, for_runs: Mapping[str, object], *, at_login: bool) -> None:
     """`for_runs` has the values of those flags of `join` that are no settings, and that a member cannot use."""
     from geo_diloco.common.observability import printable
-    from geo_diloco.tools.group.member import serve_group
-    from geo_diloco.tools.group.membership import MemberFolder
+    from geo_diloco.groups.member import serve_group
+    from geo_diloco.groups.membership import MemberFolder
+    from geo_diloco.groups.site import TorchrunNode, follow_first_node, node_of_one_learner
+
+    def tell(text: str) -> None:
+        say(printable(text), err=True)
 
     given = {**for_runs, **{flag_of(name): getattr(settings, name) for name in _NOT_FOR_MEMBERS}}
     if flag := next((flag for flag, value in given.items() if value), None):
         raise ConfigError(f"{flag} needs the invite of a single run, and this is a group's; leave it out")
     membership = MemberFolder(invite, settings.run_dir)
-    serve_group(membership, settings, lambda text: say(printable(text), err=True), at_login=at_login)
+    launched = TorchrunNode.take_from_environment()
+    if launched is not None and launched.local_rank > 0:
+        return
+    if launched is not None and at_login:
+        raise ConfigError("--at-login can't start torchrun; leave it out, and start this command from your scheduler")
+    node = node_of_one_learner(settings, launched)
+    if node is not None and node.index > 0:
+        follow_first_node(node, membership, tell)
+    else:
+        serve_group(membership, settings, tell, at_login=at_login, node=node)

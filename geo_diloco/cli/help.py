@@ -33,7 +33,7 @@ SECTIONS = {
     "finetune": {
         "Training": "--lora --epochs --learning-rate --sequence-length --test-data --from-scratch --revision",
         **_DATA_AND_FLEET,
-        "Sharing this machine": "",
+        "Sharing this machine": "--max-up",
         "Memory and speed": "",
     },
     "init": {
@@ -43,7 +43,7 @@ SECTIONS = {
         **_DATA_AND_FLEET,
     },
     "start": {
-        "Options": "--run-dir --data-dir --device --threads --config",
+        "Options": "--group --detach --run-dir --data-dir --device --threads --config",
         **_SERVING,
         "Sharing this machine": "",
         "Advanced": "--keep-contributions --keep-history --resource-check",
@@ -73,6 +73,7 @@ EXAMPLES = {
     "demo": "--minutes 1 --dashboard",
     "finetune": "HuggingFaceTB/SmolLM2-135M-Instruct chats.jsonl --group lab --to my-model",
     "group create": "lab --relay relay://...",
+    "group trust": "lab ada bob",
     "relay": "relay.example.org",
     "init": "--model HuggingFaceTB/SmolLM2-135M-Instruct --lora --data chats.jsonl --device cuda",
     "preview": "run.toml",

@@ -13,13 +13,14 @@ from geo_diloco.cli.monitor.dashboard import DashboardFlag, DashboardListen, opt
 from geo_diloco.cli.monitor.notices import keep_talking
 from geo_diloco.cli.options import peer_config
 from geo_diloco.common.machine_settings import SETTINGS
-from geo_diloco.errors import ConfigError, GeoDilocoError, ModelError
+from geo_diloco.errors import ConfigError, GeoDilocoError
 from geo_diloco.runtime.discovery.availability import require_dht_for_standby
 from geo_diloco.runtime.wire.invite_source import FROM_ENVIRONMENT, invite_text
 from geo_diloco.training.lifecycle.imports import lasting_imports
 
 if TYPE_CHECKING:
     from geo_diloco.config import PeerConfig
+    from geo_diloco.node import Peer
     from geo_diloco.runtime.wire.invite import Invite
 
 NoTrain = Annotated[
@@ -43,8 +44,8 @@ def join(
 ) -> None:
     """Lend this machine to a group, run after run, or train in one run until it is finished.
 
-    Press Ctrl-C to leave; join again to resume. In a run, --announce or --relay lets this peer take over if the syncer
-    fails.
+    Press Ctrl-C to leave; join again to resume. With --announce or --relay, this machine can take over if the syncer
+    fails. In a group, the owner must trust it for that, and the group's relay needs no flag.
     """
     from geo_diloco.config import default_root
     from geo_diloco.runtime.wire.group import GroupInvite
@@ -75,7 +76,7 @@ def join(
             _train(parsed, settings, stop_talking)
 
 
-options.add_settings(join, list(SETTINGS))
+options.add_flags(join, settings=list(SETTINGS))
 
 
 def _check_flags(flags: dict[str, object], settings: PeerConfig, no_train: bool) -> None:
@@ -94,11 +95,9 @@ def _check_flags(flags: dict[str, object], settings: PeerConfig, no_train: bool)
 def _train(invite: Invite, settings: PeerConfig, on_training: Callable[[], None]) -> None:
     """Run the built-in training loop. If all ranks raise the same error, only the first on each machine reports it."""
     with lasting_imports():
-        from geo_diloco.node import join as join_run
+        from geo_diloco.node.api.builtin import join_and_train
         from geo_diloco.training.distributed.calls import is_shared
         from geo_diloco.training.distributed.group import launched_ranks
-        from geo_diloco.training.loop.builtin import train
-        from geo_diloco.training.models.hub import one_line
 
     reports = os.environ.get("LOCAL_RANK", "0") == "0"
     if settings.parallel is None and launched_ranks() > 1:
@@ -106,26 +105,19 @@ def _train(invite: Invite, settings: PeerConfig, on_training: Callable[[], None]
         if reports:
             typer.echo("warning: each rank joins as a separate learner; --parallel ddp or fsdp makes one", err=True)
     try:
-        with join_run(invite, settings) as peer:
-            if peer.manifest.data.own == "script":
-                raise ConfigError(
-                    "this run is trained by a script that has the data: set GEO_DILOCO_INVITE to the invite "
-                    "and run that script (see docs/guides/post-training.md). "
-                    "To act as a standby or follower, add --no-train"
-                )
-            peer.prepare(fit=True)
-            try:
-                train(peer, on_training)
-            except RuntimeError as error:
-                if peer.manifest.model.factory is None or peer.world_size > 1 or peer.status().get("step"):
-                    raise
-                raise ModelError(
-                    f"this run's model fails on its first batch of tokens ({one_line(error)}); if it does not read "
-                    "text, train it from your own script with geo_diloco.join"
-                ) from error
+        join_and_train(invite, settings, _refuse_script_run, lambda peer: on_training())
     except GeoDilocoError as error:
         if reports or not is_shared(error):  # the others exit with 0, or torchrun would cut the report short
             raise
+
+
+def _refuse_script_run(peer: Peer) -> None:
+    if peer.manifest.data.own == "script":
+        raise ConfigError(
+            "this run is trained by a script that has the data: set GEO_DILOCO_INVITE to the invite "
+            "and run that script (see docs/guides/post-training.md). "
+            "To act as a standby or follower, add --no-train"
+        )
 
 
 def _run_without_training(invite: Invite, settings: PeerConfig) -> int:

@@ -9,20 +9,26 @@ import contextlib
 import inspect
 import os
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import fields
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, TextIO, get_origin
+from typing import TYPE_CHECKING, Annotated, Any, TextIO, get_origin, get_type_hints
 
 import typer
 
 from geo_diloco.common.machine_settings import SETTING_TYPES, SETTINGS, flag_of
 from geo_diloco.errors import ConfigError
+from geo_diloco.tools.planning.request import RunRequest, option_flag
 
 if TYPE_CHECKING:
     from geo_diloco.config import PeerConfig
 
 BOOTSTRAP_PORT = 31330
 """The default DHT port of a bootstrap. A peer's default HTTP port is 31340 (`config.PeerConfig`)."""
+
+_REQUEST_FIELDS = {each.name: each for each in fields(RunRequest)}
+_REQUEST_TYPES = get_type_hints(RunRequest)
+REQUEST_OPTIONS = tuple(_REQUEST_FIELDS)
 
 ConfigFile = Annotated[
     Path | None,
@@ -44,18 +50,48 @@ def option(name: str) -> Any:
 Contacts = Annotated[list[str] | None, option("contacts")]
 
 
-def add_settings(command: Callable[..., None], names: list[str]) -> None:
-    """Replace `**flags` in a command's signature with these machine settings and `--config`.
+def add_flags(command: Callable[..., None], *, settings: Sequence[str] = (), request: Sequence[str] = ()) -> None:
+    """Replace `**flags` in a command's signature with these options of a `RunRequest` and these machine settings.
 
-    A parameter that the command declares itself is kept.
+    Settings bring `--config` along. A parameter that the command declares itself is kept.
     """
     parameters = dict(inspect.signature(command, eval_str=True).parameters)
     del parameters["flags"]
-    added: dict[str, Any] = {name: Annotated[_flag_type(name) | None, option(name)] for name in names}
-    for name, annotation in (added | {"config": ConfigFile}).items():
-        parameter = inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=None, annotation=annotation)
-        parameters.setdefault(name, parameter)
+    added = [*map(_request_parameter, request)]
+    added += [_parameter(name, Annotated[_flag_type(name) | None, option(name)]) for name in settings]
+    added += [_parameter("config", ConfigFile)] if settings else []
+    for each in added:
+        parameters.setdefault(each.name, each)
     command.__signature__ = inspect.Signature(list(parameters.values()))  # type: ignore[attr-defined]
+
+
+def _request_parameter(name: str) -> inspect.Parameter:
+    declared = _REQUEST_FIELDS[name]
+    flag = typer.Option(option_flag(name), **declared.metadata)
+    return _parameter(name, Annotated[_REQUEST_TYPES[name], flag], declared.default)
+
+
+def _parameter(name: str, annotation: object, default: object = None) -> inspect.Parameter:
+    return inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=default, annotation=annotation)
+
+
+def flag_words(values: Mapping[str, Any]) -> list[str]:
+    """Write out options and settings as a user would type them. None is left out."""
+    words = []
+    for name, value in values.items():
+        flag = flag_of(name) if name in SETTINGS else option_flag(name)
+        for each in value if isinstance(value, list) else [value]:
+            if isinstance(each, bool):
+                words.append(flag if each else f"--no-{flag.removeprefix('--')}")
+            elif each is not None:
+                words += [flag, str(each)]
+    return words
+
+
+def request_words(request: RunRequest, names: Sequence[str] = REQUEST_OPTIONS) -> list[str]:
+    """Write out those of the options that differ from their defaults."""
+    values = {name: getattr(request, name) for name in names}
+    return flag_words({name: value for name, value in values.items() if value is not _REQUEST_FIELDS[name].default})
 
 
 def _flag_type(name: str) -> Any:
@@ -129,19 +165,3 @@ def check_number(flag: str, value: float, low: float, high: float) -> None:
 
         written = f"{value:g}" if isinstance(value, float) else shown(value)
         raise ConfigError(f"{flag} {written}: wanted a number from {low:g} to {high:g}")
-
-
-def option_flag(name: str) -> str:
-    """Return the flag of a command's parameter."""
-    return "--" + name.replace("_", "-")
-
-
-def given_with(flag: str, **values: object) -> dict[str, object]:
-    """Return the keyword arguments that are not None.
-
-    The first one is the value of `flag`, and the others depend on it. Raise ConfigError if they are set without it.
-    """
-    given = {key: value for key, value in values.items() if value is not None}
-    if given and next(iter(values)) not in given:
-        raise ConfigError(f"{option_flag(next(iter(given)))} has no meaning without {flag}; add {flag}")
-    return given

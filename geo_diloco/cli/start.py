@@ -18,12 +18,13 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from geo_diloco.cli import options
+from geo_diloco.cli.group_run import Detach, refuse_addresses, serve_to_group
 from geo_diloco.cli.monitor.dashboard import DashboardFlag, DashboardListen, optional_dashboard
 from geo_diloco.cli.monitor.notices import keep_talking
 from geo_diloco.cli.options import peer_config, say
 from geo_diloco.cli.runs import OWNER, locate
 from geo_diloco.common.machine_settings import SETTINGS
-from geo_diloco.errors import GeoDilocoError, RunDirError
+from geo_diloco.errors import ConfigError, GeoDilocoError, RunDirError
 from geo_diloco.runtime.discovery.availability import require_dht
 
 if TYPE_CHECKING:
@@ -31,11 +32,17 @@ if TYPE_CHECKING:
     from geo_diloco.node import FounderInfo
     from geo_diloco.tools.admin.dashboard import Dashboard
 
+GroupFlag = Annotated[
+    str | None, typer.Option(help="Train on the members of this group. [default: the run's group, if it had one]")
+]
+
 
 def start(
     source: Annotated[
         Path, typer.Argument(help="A manifest from `init` to start a run, or a run's name or folder to resume one.")
     ],
+    group: GroupFlag = None,
+    detach: Detach = False,
     device: Annotated[
         str | None,
         typer.Option(help="Device that measures held-out loss: cpu, cuda[:N], xpu[:N] or mps. [default: cpu]"),
@@ -53,18 +60,25 @@ def start(
 ) -> None:
     """Start a run and print its invite, or resume a run.
 
-    This process is the syncer: it merges learners' work and does not train. Add learners with `join`.
+    This process is the syncer: it merges learners' work and does not train. Add learners with `join`, or lend it a
+    group's with --group.
     """
     require_dht("starting a run")
     settings = peer_config(flags.pop("config"), device=device, **flags)
     source = Path(locate(source, OWNER, takes_invite=False))
-    if source.is_file():
+    group = _group_for(source, group, detach=detach, has_address=settings.can_serve or as_json or dashboard)
+    if source.is_file() and (group is None or settings.run_dir is not None):
         source = _source_to_serve(source, settings.run_dir)
+    if group is not None:
+        refuse_addresses(flags)
+        _refuse_with_group({"--json": as_json, "--dashboard": dashboard or dashboard_listen})
+        serve_to_group(source, group, settings, detach=detach)
+        return
     with optional_dashboard(dashboard, dashboard_listen) as page:
         _serve(source, settings, page, as_json=as_json, hide_invite=hide_invite)
 
 
-options.add_settings(start, [name for name, setting in SETTINGS.items() if "start" in setting.commands])
+options.add_flags(start, settings=[name for name, setting in SETTINGS.items() if "start" in setting.commands])
 
 
 def extend(
@@ -80,6 +94,8 @@ def extend(
             help="A new total of tokens, minutes or commits, and anything else that `amend` takes. Repeatable.",
         ),
     ],
+    group: GroupFlag = None,
+    detach: Detach = False,
     as_json: Annotated[bool, typer.Option("--json", help="Print the invite and addresses as one JSON object.")] = False,
 ) -> None:
     """Reopen a finished run and serve it, as `start` does (owner only).
@@ -90,6 +106,12 @@ def extend(
     from geo_diloco.node import extend as extend_run
 
     folder = Path(locate(run, OWNER, takes_invite=False))
+    group = _group_for(folder, group, detach=detach, has_address=as_json)
+    if group is not None:
+        from geo_diloco.groups.folder import GroupFolder
+
+        GroupFolder.existing(group)
+        _refuse_with_group({"--json": as_json})
     with keep_talking("waiting for the founder to leave") as stop_talking:
 
         def confirm(warning: str) -> bool:
@@ -103,7 +125,28 @@ def extend(
         if value
     ]
     say(f"the run now stops after {' or '.join(limits)} in all" if limits else "the run now has no limit", err=True)
+    if group is not None:
+        serve_to_group(folder, group, peer_config(None), detach=detach, is_extension=True)
+        return
     _serve(folder, peer_config(None), None, as_json=as_json, hide_invite=bool(os.environ.get("GEO_DILOCO_HIDE_INVITE")))
+
+
+def _group_for(source: Path, group: str | None, *, detach: bool, has_address: bool) -> str | None:
+    """A run returns to its group, unless the command gives an address of its own or asks for its invite."""
+    from geo_diloco.groups.runs.pending import group_of
+
+    if group is None and not has_address:
+        group = group_of(source)
+    if detach and group is None:
+        raise ConfigError("--detach hands the run over to a member of a group; add --group, or leave it out")
+    return group
+
+
+def _refuse_with_group(given: dict[str, object]) -> None:
+    for flag in (flag for flag, value in given.items() if value):
+        command = "dashboard" if flag == "--dashboard" else "status --json"
+        remedy = f"leave it out, and run `geo-diloco {command}` beside this command"
+        raise ConfigError(f"{flag} does not apply to a group's run", remedy=remedy)
 
 
 def _serve(source: Path, settings: PeerConfig, page: Dashboard | None, *, as_json: bool, hide_invite: bool) -> None:

@@ -29,6 +29,7 @@ from geo_diloco.system.terminal import (
     forward_signals,
     is_console_closing,
     outlive_terminal,
+    raise_on_signals,
     stop_signals,
     use_utf8_output,
 )
@@ -51,6 +52,7 @@ __all__ = [
     "pwrite",
     "quote",
     "raise_file_limit",
+    "raise_on_signals",
     "remove",
     "rename",
     "replace",

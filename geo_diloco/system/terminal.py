@@ -10,6 +10,7 @@ import stat
 import sys
 import threading
 from functools import partial
+from types import FrameType
 from typing import Any
 
 if sys.platform == "win32":
@@ -26,6 +27,21 @@ def stop_signals() -> tuple[signal.Signals, ...]:
     """Return SIGINT, SIGTERM and the signal of a closed terminal, unless that is ignored, as under `nohup`."""
     hangup = () if signal.getsignal(HANGUP) is signal.SIG_IGN else (HANGUP,)
     return signal.SIGINT, signal.SIGTERM, *hangup
+
+
+def raise_on_signals() -> None:
+    """Make SIGINT raise KeyboardInterrupt, unless it is ignored, and the other stop signals SystemExit."""
+    for number in set(stop_signals()) - {signal.SIGINT}:
+        signal.signal(number, _exit_by_signal)
+    if signal.getsignal(signal.SIGINT) is not signal.SIG_IGN:
+        signal.signal(signal.SIGINT, signal.default_int_handler)
+
+
+def _exit_by_signal(number: int, frame: FrameType | None) -> None:
+    if number == HANGUP:
+        signal.signal(number, signal.SIG_IGN)  # it often arrives twice, and must not interrupt the cleanup
+        outlive_terminal(hung_up=True)
+    raise SystemExit(128 + number)
 
 
 def forward_signals(pipe: int) -> bool:

@@ -38,6 +38,7 @@ HOMES: dict[str, tuple[str, ...]] = {
     "pydantic": (
         "common/machine_settings.py",
         "config/",
+        "groups/",
         "tape/",
         "node/",
         "runtime/storage/archive.py",
@@ -50,7 +51,7 @@ HOMES: dict[str, tuple[str, ...]] = {
     "safetensors": ("bench/", "node/", "training/"),
     "sklearn": ("training/experiments/digits.py",),
     "tensorboard": ("monitoring/tensorboard.py",),
-    "tomli_w": ("bench/", "cli/", "config/", "demo/", "node/", "tools/group/", "training/"),
+    "tomli_w": ("bench/", "cli/", "config/", "demo/", "node/", "groups/", "training/"),
     "torch": (
         "bench/",
         "node/",

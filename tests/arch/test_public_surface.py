@@ -104,6 +104,8 @@ COMMANDS: dict[str, list[str]] = {
             "--device",
             "--resource-check",
             "--hide-invite",
+            "--group",
+            "--detach",
             "--json",
             "--keep-contributions",
             "--run-dir",
@@ -137,7 +139,7 @@ COMMANDS: dict[str, list[str]] = {
     "resume": ["--json", "--wait"],
     "leave": ["--json", "--wait"],
     "status": ["--contact", "--json", "--verbose", "--watch"],
-    "extend": ["--json", "--set"],
+    "extend": ["--detach", "--group", "--json", "--set"],
     "finish": ["--contact", "--key", "--wait"],
     "runs": ["--json"],
     "remove": ["--yes"],
@@ -165,6 +167,8 @@ COMMANDS["finetune"] = sorted(
     {
         *COMMANDS["init"],
         "--group",
+        "--detach",
+        "--max-up",
         "--to",
         "--verbose",
         "--config",
@@ -179,6 +183,7 @@ COMMANDS["finetune"] = sorted(
 GROUP = {
     "create": ["--announce", "--json", "--port", "--port-mapping", "--relay"],
     "members": ["--json"],
+    "trust": ["--revoke"],
     "remove": ["--json"],
     "leave": [],
 }

@@ -4,9 +4,9 @@ import json
 
 import pytest
 
+from geo_diloco.groups.membership import MemberFolder
 from geo_diloco.node import replay
 from geo_diloco.runtime.storage.chain import read_entries
-from geo_diloco.tools.group.membership import MemberFolder
 from tests.fixtures.fine_tunes import COMMITS, token_stream
 from tests.support.script_runs import command
 from tests.support.stored_group import StoredGroup
@@ -34,7 +34,7 @@ def test_the_described_rows_give_the_stored_token_stream(group):
 
 @on_fixed_ports
 def test_the_group_keeps_its_invite_and_its_member(group, monkeypatch):
-    monkeypatch.setattr("geo_diloco.tools.group.host.ROLL_CALL_S", 0.0)
+    monkeypatch.setattr("geo_diloco.groups.host.ROLL_CALL_S", 0.0)
     monkeypatch.setenv("XDG_STATE_HOME", str(group.root / "owner"))
     created = json.loads(command("group", "create", "lab", "--json"))
     assert created.keys() >= {"name", "invite", "folder"}

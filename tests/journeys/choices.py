@@ -219,8 +219,8 @@ POPULAR = [
 FINETUNED = [
     "founder_killed-qwen3_base_fp16-frugal-lora-csv-finetune-syncer_folder-1",
     "calm-llama_bf16-default-continued-text-finetune-syncer_folder-1",
-    "founder_killed-moe_bf16-default-qlora-described-finetune-syncer_folder-3",
-    "learner_killed-gpt2_fp32-default-full-messages-finetune-syncer_folder-3",
+    "takeover-moe_bf16-default-qlora-described-finetune-syncer_folder-3",
+    "takeover-gpt2_fp32-default-full-messages-finetune-syncer_folder-3",
     "founder_asleep-gemma3_base-default-lora-messages-finetune-syncer_folder-2",
     "calm-llama_wide-default-defaults-messages-finetune-syncer_folder-8",
 ]

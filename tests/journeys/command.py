@@ -5,10 +5,12 @@
 - A relay takes its peers to be on different networks, so they do not bypass it.
 - A tiny base can be streamed, although any machine has room for it.
 - A tiny model's small steps can count as efficient, as those of a real model are.
+- The machines of a group have different host names, so each may have a seat among the electors.
 """
 
 import os
 import signal
+import socket
 import sys
 import threading
 import time
@@ -88,8 +90,12 @@ def _separate_sites():
     server._is_same_site = lambda *_: False
 
 
+def name_machine():
+    socket.gethostname = lambda: Path(os.environ["XDG_STATE_HOME"]).name
+
+
 def _use_recording_learners():
-    from geo_diloco.tools.group import process
+    from geo_diloco.groups import process
 
     process.PROGRAM = "tests.journeys.group_learner"
 
@@ -110,7 +116,8 @@ def main():
         limit_training(Path(os.environ[STEPS_VARIABLE]))
     if sys.argv[1] in ("start", "extend"):
         _linger_until_told()
-    if sys.argv[1] in ("join", "finetune") and GROUP_VARIABLE in os.environ:
+    if GROUP_VARIABLE in os.environ:
+        name_machine()
         _use_recording_learners()
     if sys.argv[1] in ("bootstrap", "relay"):
         _separate_sites()

@@ -4,9 +4,10 @@ import json
 import math
 import signal
 import time
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 
-from geo_diloco.node import folder_status
+from geo_diloco.errors import DirectoryError
+from geo_diloco.node import fetch_status, folder_status
 from geo_diloco.node.services.setbacks import OUTAGE_MS
 from tests.journeys import command, task
 from tests.journeys.run import HELD_AT, MIDWAY, PACE_MS, Run
@@ -31,10 +32,13 @@ class GroupRun(Run):
         machine = name if name in self.member_names else self.owner
         return self.root / f"{machine}-state" / "geo_diloco"
 
-    def begin(self, name, *arguments, variables=None, code=REPOSITORY, module=command):
+    def variables_of(self, name):
         own = {"XDG_STATE_HOME": str(self.state_of(name).parent), command.STEPS_VARIABLE: str(self._steps(name))}
         own["GEO_DILOCO_PACE_MS"] = str(PACE_MS)
-        environment = self._environment | own | {command.GROUP_VARIABLE: "1", "PYTHONPATH": str(REPOSITORY)}
+        return self._environment | own | {command.GROUP_VARIABLE: "1", "PYTHONPATH": str(REPOSITORY)}
+
+    def begin(self, name, *arguments, variables=None, code=REPOSITORY, module=command):
+        environment = self.variables_of(name)
         program = self.python, FORK_CHILDREN, "-P", "-m", module.__name__
         with self._inside(name):
             self.launch(name, *program, *arguments, environment=environment | (variables or {}), cwd=self.root)
@@ -50,6 +54,8 @@ class GroupRun(Run):
         for name in self.member_names:
             self.start_member(name)
         self.wait_waiting(self.member_names)
+        if self.journey.midway.needs_standby:
+            self.trust(self.member_names[0])
 
     def create(self, *flags):
         self.invite = self.ask("group", "create", "lab", *flags)["invite"]
@@ -60,6 +66,9 @@ class GroupRun(Run):
 
     def wait_waiting(self, names):
         self.wait(lambda: all("is waiting for runs" in self.log(name) for name in names), f"{names} to start")
+
+    def trust(self, *names):
+        self.command("group", "trust", "lab", *names)
 
     def members(self):
         return {each["name"]: each for each in self.ask("group", "members")} if self.has_group else {}
@@ -117,6 +126,7 @@ class GroupRun(Run):
             "founder_killed": self._kill_owner,
             "founder_asleep": self._suspend_owner,
             "learner_killed": self._kill_member,
+            "takeover": self._finish_without_owner,
         }
         events[self.journey.midway.name]()
 
@@ -124,6 +134,44 @@ class GroupRun(Run):
         self.reach_midway()
         self.restart(self.owner, self.repeat)
         assert "resuming" in self.log(self.owner)
+
+    def wait_said(self, name, text):
+        self.wait(lambda: text in self.log(name), f"{name} to say {text!r}")
+
+    def wait_syncer(self, is_owner):
+        """Wait until the owner's machine or another serves the run."""
+
+        def check():
+            with suppress(DirectoryError), self._inside(self.member_names[-1]):
+                status = fetch_status(self.folder / "invite.txt", self._standby_addresses())
+                return status["role"] == "syncer" and status["is_founder"] == is_owner and status
+
+        return self.wait(check, "another syncer")
+
+    def _standby_addresses(self):
+        record = json.loads((self.state_of(self.owner) / "groups/lab/group.json").read_text())
+        return [each["standby_address"] for each in record["members"].values() if each["standby_address"]]
+
+    def lose_owner(self):
+        self.wait_said(self.owner, "the run would survive this machine")
+        self.reach_midway()
+        self.stop(self.owner, signal.SIGKILL)
+        self.wait_syncer(is_owner=False)
+
+    def _finish_without_owner(self):
+        """The last member restarts while the owner is away, and the trusted one once it holds the model."""
+        trusted = self.member_names[0]
+        self.lose_owner()
+        self.restart(self.member_names[-1], lambda: self.start_member(self.member_names[-1]))
+        self.allow(math.inf)
+        for name in self.member_names:
+            self.wait_said(name, "finished, with")
+        self.wait(lambda: list(self.state_of(trusted).glob("memberships/*/*/standby/complete")), "the report")
+        assert self.stop(trusted) == 0
+        self.start_member(trusted)
+        self.wait_waiting([trusted])
+        self.repeat()
+        self.expect_end(self.owner)
 
     def _kill_member(self):
         self.reach_midway()
@@ -148,6 +196,9 @@ class GroupRun(Run):
         self.wait(lambda: self._starts_of(name) > before, f"{name} to train again")
 
     def finish(self, count=None):
+        if self.owner not in self.processes:  # it has collected the model
+            return
+
         def are_connected():
             return sum(each["connected"] for each in self.status_now()["learners"]) == (count or len(self.learners))
 

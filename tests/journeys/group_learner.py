@@ -4,10 +4,11 @@ import os
 import sys
 from pathlib import Path
 
-from geo_diloco.tools.group.learner import main
-from tests.journeys.command import STEPS_VARIABLE, limit_training
+from geo_diloco.groups.learner import main
+from tests.journeys.command import STEPS_VARIABLE, limit_training, name_machine
 
 if __name__ == "__main__":
+    name_machine()
     if not sys.argv[1:]:
         limit_training(Path(os.environ[STEPS_VARIABLE]))
     main()

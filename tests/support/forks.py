@@ -44,7 +44,7 @@ _TRUE_PYTHON = os.path.normpath(PYTHON)
 """A test may set `sys.executable` to `PYTHON`, but the server cannot be a fork of itself."""
 _READ_BY_IMPORTS = ("PYTHON", "HF_", "TRANSFORMERS_", "OMP_", "MKL_", "HIVEMIND_", "HOME", "XDG_CACHE_HOME")
 _REPRODUCED = {"PYTHONPATH", "PYTHONSAFEPATH", "PYTHONUNBUFFERED"}
-_PACKAGES = ("cli", "node", "runtime", "tools", "training")
+_PACKAGES = ("cli", "groups", "node", "runtime", "tools", "training")
 _LIBRARIES = (
     "torch._dynamo",  # the first optimizer imports it
     "torch._inductor.compile_fx",  # bitsandbytes imports it

@@ -16,7 +16,7 @@ from typing import Any
 from rich.console import Console
 from rich.text import Text
 
-from geo_diloco.cli.demo.view import size
+from geo_diloco.common.observability import size_text
 from geo_diloco.demo.files import DemoFiles
 from geo_diloco.protocol.messages import Entry
 from geo_diloco.runtime.wire.status import RunStatus
@@ -127,7 +127,7 @@ def print_summary(console: Console, summary: DemoSummary) -> None:
         "commits": f"{summary.commits}, {summary.participants_mean:.2f} participants each, waited "
         f"{summary.quorum_wait_ms_mean:.0f} ms for work and {summary.grace_ms_mean:.0f} ms for latecomers (means)",
         "bytes per parameter": f"up {summary.bytes_per_param_up:.3f}, down {summary.bytes_per_param_down:.3f}",
-        "bytes in all": f"up {size(summary.bytes_up)}, down {size(summary.bytes_down)}",
+        "bytes in all": f"up {size_text(summary.bytes_up)}, down {size_text(summary.bytes_down)}",
         "tokens trained": f"{summary.tokens_trained:,} = merged {summary.tokens_merged:,} + in flight "
         f"{summary.tokens_in_flight:,} + carried {summary.tokens_carried:,} + dropped {summary.tokens_dropped:,}"
         + (f" ({dropped})" if dropped else ""),

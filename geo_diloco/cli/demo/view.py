@@ -18,6 +18,7 @@ from rich.table import Table
 from rich.text import Text
 
 from geo_diloco.cli.monitor.status_text import plain_text
+from geo_diloco.common.observability import size_text
 from geo_diloco.common.wording import brief_sentence
 from geo_diloco.runtime.wire.status import RunStatus
 
@@ -123,7 +124,7 @@ def plain_line(moment: DemoFrame) -> str:
     line = (
         f"{start}  learners {len(connected)}/{moment.num_learners}  seq {status.seq}  commits {status.commits}"
         f"  tokens {count(status.tokens_total)}  {count(rate)} tokens/s  held-out {_loss(status.current_loss)}"
-        f"  up {size(status.bytes_in)}  down {size(status.bytes_out)}"
+        f"  up {size_text(status.bytes_in)}  down {size_text(status.bytes_out)}"
     )
     if status.rounds:
         last = status.rounds[-1]
@@ -182,8 +183,8 @@ def _run_panel(status: RunStatus, ascii_only: bool) -> Panel:
     )
     facts.add_row(
         "bytes",
-        f"up {size(status.bytes_in)} ({status.bytes_per_param_up:.2f} per parameter)   "
-        f"down {size(status.bytes_out)} ({status.bytes_per_param_down:.2f} per parameter)",
+        f"up {size_text(status.bytes_in)} ({status.bytes_per_param_up:.2f} per parameter)   "
+        f"down {size_text(status.bytes_out)} ({status.bytes_per_param_down:.2f} per parameter)",
     )
     for wait in status.waiting[:3]:
         why = brief_sentence(wait.reason, wait.reason_code, otherwise="waiting for more learners")
@@ -227,14 +228,6 @@ def count(number: float) -> str:
         if number >= limit:
             return f"{number / limit:.3g}{unit}" if number < 1000 * limit else f"{number / limit:.0f}{unit}"
     return f"{number:.0f}"
-
-
-def size(num_bytes: float) -> str:
-    """Format a number of bytes with a decimal unit, such as `1.2 MB` for 1234567."""
-    for limit, unit in ((1e9, "GB"), (1e6, "MB"), (1e3, "kB")):
-        if num_bytes >= limit:
-            return f"{num_bytes / limit:.1f} {unit}"
-    return f"{num_bytes:.0f} B"
 
 
 def _loss(loss: float | None) -> str:

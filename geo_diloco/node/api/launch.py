@@ -237,7 +237,7 @@ def run_founder(source: Path, config: PeerConfig, *, on_ready: Callable[[Founder
     """
     set_threads(config.threads)
     with (
-        _supervised("founder", config) as (supervisor, signals),
+        supervised("founder", config) as (supervisor, signals),
         Founder(
             source, config, quiet=False, check=signals.check, preparing=signals.raising, supervisor=supervisor
         ) as founder,
@@ -268,7 +268,7 @@ def run_standby(invite: str | Path | Invite, config: PeerConfig) -> int:
     """
     set_threads(config.threads)
     with (
-        _supervised("standby", config) as (supervisor, signals),
+        supervised("standby", config) as (supervisor, signals),
         Standby(
             _invite(invite), config, check=signals.check, preparing=signals.raising, supervisor=supervisor
         ) as standby,
@@ -279,7 +279,7 @@ def run_standby(invite: str | Path | Invite, config: PeerConfig) -> int:
 
 
 @contextmanager
-def _supervised(role: str, config: PeerConfig) -> Iterator[tuple[PeerSupervisor, StopSignals]]:
+def supervised(role: str, config: PeerConfig) -> Iterator[tuple[PeerSupervisor, StopSignals]]:
     """Make a signal, `geo-diloco leave` or an exceeded limit set `StopSignals.stop_requested`."""
     supervisor: PeerSupervisor = PeerSupervisor(role, lambda: signals.stop_requested.set())
     signals = StopSignals(supervisor.leave)

@@ -14,6 +14,7 @@ import subprocess
 import sys
 import threading
 from pathlib import Path
+from typing import Any
 
 from geo_diloco.common.machine_settings import SETTINGS
 from geo_diloco.common.observability import LOG_SEGMENT_BYTES, EventLog
@@ -53,11 +54,16 @@ def learner_settings(config: PeerConfig) -> PeerConfig:
     return PeerConfig.model_validate(settings | _half_rates(config) | {"elector": False})
 
 
-def standby_environment(config: PeerConfig) -> dict[str, str]:
-    """Return the standby's settings as environment variables."""
+def standby_settings(config: PeerConfig) -> dict[str, Any]:
+    """Return the settings of a standby that has a learner."""
     settings = config.model_dump(exclude_unset=True, exclude=LEARNER_ONLY_SETTINGS) | _half_rates(config)
     settings |= split_limits(config, STANDBY_PERCENT)
-    settings |= {"threads": 1, "device": "cpu"}  # the accelerator is the learner's
+    return settings | {"threads": 1, "device": "cpu"}  # the accelerator is the learner's
+
+
+def standby_environment(config: PeerConfig) -> dict[str, str]:
+    """Return the standby's settings as environment variables."""
+    settings = standby_settings(config)
     return {ENVIRONMENT_PREFIX + name.upper(): _text(name, value) for name, value in settings.items() if value != ""}
 
 

@@ -14,7 +14,8 @@ import torch
 
 from geo_diloco.common.observability import EventLog, stderr_log
 from geo_diloco.config import PeerConfig
-from geo_diloco.node.addresses.settings import with_stored_settings
+from geo_diloco.manifest import RunManifest
+from geo_diloco.node.addresses.settings import uses_dht, with_stored_settings
 from geo_diloco.node.api.founder import ListeningPeer
 from geo_diloco.node.api.thread import NodeThread
 from geo_diloco.node.control.supervisor import PeerSupervisor
@@ -49,11 +50,16 @@ class Standby(ListeningPeer):
         check: Callable[[], None] = lambda: None,
         preparing: Callable[[], AbstractContextManager[None]] = nullcontext,
         supervisor: PeerSupervisor | None = None,
+        accept: Callable[[RunManifest], None] = lambda manifest: None,
     ) -> None:
-        """Join the run, waiting for it without a time limit. `check` is polled meanwhile, and may raise to abort."""
+        """Join the run, waiting for it without a time limit. `check` is polled meanwhile, and may raise to abort.
+
+        `accept` gets the manifest before any data is read, and may raise to refuse the run.
+        """
         require_dht_for_standby()
         with preparing():
-            load_library()
+            if uses_dht(config):
+                load_library()
         self._held = hold_slot(invite.run, config.run_dir, is_standby=True)
         self._log = stderr_log(self._held.log, level=config.log_level, keep_history=keeps_history(config))
         super().__init__(NodeThread("geo_diloco standby"))
@@ -65,7 +71,7 @@ class Standby(ListeningPeer):
                 self._serve_metrics(config, invite.run, self._log)
                 if supervisor is not None:
                     supervisor.start(invite.run, self._held, config, self._log)
-                self._launcher = self._thread.wait(_join(invite, self._held, config, self._log), check=check)
+                self._launcher = self._thread.wait(_join(invite, self._held, config, self._log, accept), check=check)
                 self.info: FounderInfo = self._thread.wait(self._launcher.start(), check=check)
             ready = f"listening at {self.info.http}, which the syncer will check; its files: {self._held.root}"
             self._log.note("standby", ready)
@@ -82,12 +88,15 @@ class Standby(ListeningPeer):
         self._held.release()
 
 
-async def _join(invite: Invite, run_dir: RunDir, config: PeerConfig, log: EventLog) -> ListeningLauncher:
+async def _join(
+    invite: Invite, run_dir: RunDir, config: PeerConfig, log: EventLog, accept: Callable[[RunManifest], None]
+) -> ListeningLauncher:
     """Find the run, then restore or download its state. Raises LayoutError or RunDirError."""
     await check_relay(config)
     join = await enter(invite, run_dir, config, log)
     async with AsyncExitStack() as on_failure:
         on_failure.push_async_callback(join.close)
+        accept(join.manifest)
         layout = await asyncio.to_thread(checked_layout, join.manifest, config)
         check_resources(join.manifest, layout, "syncer", config, run_dir.root)
         ctx = await asyncio.to_thread(join.open_node, "syncer", layout, config)

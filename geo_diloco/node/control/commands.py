@@ -91,8 +91,8 @@ def _running(where: str | None) -> list[tuple[Path, PeerState]]:
             "still loading"
         )
     sidecars = {os.path.join(peer.run_dir, "standby") for _, peer in peers if peer.role == "learner"}
-    members = {peer.run_dir for _, peer in peers if peer.role == MEMBER_ROLE}
-    peers = [(path, peer) for path, peer in peers if os.path.dirname(peer.run_dir) not in members]
+    members = {Path(peer.run_dir) for _, peer in peers if peer.role == MEMBER_ROLE}
+    peers = [(path, peer) for path, peer in peers if members.isdisjoint(Path(peer.run_dir).parents)]
     return [(path, peer) for path, peer in peers if peer.run_dir not in sidecars]
 
 

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Annotated, Self
 
-from pydantic import BaseModel, ConfigDict, Field, ValidationError
+from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationError
 
 from geo_diloco.errors import InviteError, RemoteProtocolError
 from geo_diloco.manifest import PeerId
@@ -27,10 +27,21 @@ FORMAT = 1
 GROUP_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,39}")
 DETAIL_CHARACTERS_MAX = 400
 BASES_MAX = 512
+AWAITED_MAX = 16
+STANDBYS_MAX = 7
+
+
+def _checked_address(text: str) -> str:
+    if not is_address(text):
+        raise ValueError("not an address")
+    return text
+
 
 _Key = Annotated[str, Field(pattern=r"^[0-9a-f]{64}$")]
 _Nonce = Annotated[str, Field(pattern=r"^[0-9a-f]{32}$")]
 _Run = Annotated[str, Field(pattern=r"^([0-9a-f]{40})?$")]
+_Address = Annotated[str, AfterValidator(_checked_address)]
+_Invite = Annotated[str, Field(max_length=LENGTH_MAX, repr=False)]
 _Word = Annotated[str, Field(pattern=r"^[a-z_]{1,32}$")]
 _Label = Annotated[str, Field(max_length=100)]
 
@@ -55,6 +66,17 @@ class MemberState(StrEnum):
     SKIPPED = "skipped"
     OFFLINE = "offline"
     LEFT = "left"
+
+
+class StandbyState(StrEnum):
+    """What a member does so that a run outlives its owner's machine."""
+
+    UNABLE = "unable"  # its release or its system has no standbys for groups
+    NONE = "none"
+    STARTING = "starting"
+    RUNNING = "running"
+    COMPLETE = "complete"  # it serves a finished run, with its report
+    FAILED = "failed"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -139,7 +161,13 @@ class CheckIn(_GroupMessage):
     """A `MemberState`, unless the member has a newer release."""
     detail: Annotated[str, Field(max_length=DETAIL_CHARACTERS_MAX)] = ""
     run: _Run = ""
-    """The run that the state refers to."""
+    """The run that the states refer to."""
+    has_seen_end: bool = False
+    standby: _Word = StandbyState.UNABLE
+    has_address: bool = False
+    """Whether its standby needs no relay from the owner."""
+    kept: Annotated[dict[_Run, bool], Field(max_length=AWAITED_MAX)] = {}
+    """The runs whose state it holds as a standby, and whether each has finished."""
 
     @property
     def signer(self) -> str:
@@ -156,10 +184,20 @@ class Announcement(_GroupMessage):
     needs_format: int = FORMAT
     run: _Run = ""
     title: _Label = ""
-    invite: Annotated[str, Field(max_length=LENGTH_MAX, repr=False)] = ""
+    invite: _Invite = ""
     """A learner invite for this member alone."""
     bases: Annotated[dict[_Key, Annotated[int, Field(ge=0)]], Field(max_length=BASES_MAX)] = {}
     """The sizes of the base model's files, by their digests."""
+    is_trusted: bool = False
+    standby_invite: _Invite = ""
+    relay: _Invite = ""
+    """The group's relay, with its secret. Only a trusted member gets it, and a standby invite."""
+    standbys: Annotated[list[_Address], Field(max_length=STANDBYS_MAX)] = []
+    """Where the run may be served while the owner is away."""
+    ongoing: _Run = ""
+    """The run that members go on with, even if the owner's command is about another, or about none."""
+    awaited: Annotated[list[_Run], Field(max_length=AWAITED_MAX)] = []
+    """The runs whose state standbys must keep, because the owner may lack some of it."""
 
     @property
     def signer(self) -> str:

@@ -1,1 +1,1 @@
-"""Groups: machines that join once, and then train each run that the owner opens."""
+"""What a member of 0.12.0 still needs while it runs on after an upgrade. Groups are in `geo_diloco.groups`."""

@@ -157,6 +157,23 @@ def open_job_store(timeout: timedelta = timedelta(minutes=30)) -> tuple[dist.Sto
     return store, rank, size
 
 
+class NodeQueues:
+    """Carries lines from the first node of a torchrun job to the others, through torchrun's store. Not collective."""
+
+    def __init__(self, host: str, port: int) -> None:
+        with rank_failures():
+            self._store = dist.PrefixStore("geo_diloco/nodes", dist.TCPStore(host, port, is_master=False))
+
+    def send(self, node: int, line: str) -> None:
+        with rank_failures():
+            self._store.queue_push(str(node), line)
+
+    def receive(self, node: int) -> str | None:
+        """Return the node's next line, or None if none is waiting."""
+        with rank_failures():
+            return self._store.queue_pop(str(node)).decode() if self._store.queue_len(str(node)) else None
+
+
 def fresh_store(store: dist.Store, rank: int, size: int, note: Callable[[str], None]) -> dist.Store:
     """Return a view of `store` under a new key prefix that all ranks agree on. Every rank must call this.
 

@@ -116,6 +116,6 @@ def test_the_template_and_the_mask_can_be_chosen():
 @pytest.mark.parametrize(("answer", "hardware"), [("\n", "GPUs"), ("n\n", "CPUs")])
 def test_init_asks_on_a_terminal_what_the_learners_have(monkeypatch, answer, hardware):
     terminal = SimpleNamespace(isatty=lambda: True)
-    monkeypatch.setattr("geo_diloco.cli.init.sys", SimpleNamespace(stdin=terminal, stderr=terminal))
+    monkeypatch.setattr("geo_diloco.cli.init_advice.sys", SimpleNamespace(stdin=terminal, stderr=terminal))
     result = CliRunner().invoke(app, ["init", "--epochs", "1"], input=answer, catch_exceptions=False)
     assert "train on GPUs?" in result.stderr and f"for learners on {hardware}" in result.stdout

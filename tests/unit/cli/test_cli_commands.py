@@ -9,7 +9,6 @@ import json
 import os
 import sys
 import time
-import types
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -128,7 +127,6 @@ def node(monkeypatch: pytest.MonkeyPatch) -> FakeNode:
     fake = FakeNode()
     monkeypatch.setattr("geo_diloco.cli.start._warn_if_unreachable", lambda info: None)
     module = importlib.import_module("geo_diloco.node")
-    loop = types.ModuleType("geo_diloco.training.loop.builtin")
     for name in (
         "run_founder",
         "run_follower",
@@ -138,13 +136,12 @@ def node(monkeypatch: pytest.MonkeyPatch) -> FakeNode:
         "reform",
         "fetch_status",
         "folder_status",
-        "join",
         "export",
         "replay",
     ):
         monkeypatch.setitem(vars(module), name, getattr(fake, name))  # setattr would import the real one
-    loop.train = lambda peer, on_start: fake.calls.append(("train", peer))  # type: ignore[attr-defined]
-    monkeypatch.setitem(sys.modules, "geo_diloco.training.loop.builtin", loop)
+    monkeypatch.setattr("geo_diloco.node.api.builtin.join", fake.join)
+    monkeypatch.setattr("geo_diloco.node.api.builtin.train", lambda peer, on_start: fake.calls.append(("train", peer)))
     return fake
 
 

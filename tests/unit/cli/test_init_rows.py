@@ -140,7 +140,7 @@ def test_a_context_beside_named_columns_is_offered_back():
 @pytest.mark.parametrize(("typed", "is_chat"), [("\n", True), ("7\n2\n", False)])
 def test_a_terminal_gets_a_question(monkeypatch, typed, is_chat):
     terminal = SimpleNamespace(isatty=lambda: True)
-    monkeypatch.setattr("geo_diloco.cli.init.sys", SimpleNamespace(stdin=terminal, stderr=terminal))
+    monkeypatch.setattr("geo_diloco.cli.init_advice.sys", SimpleNamespace(stdin=terminal, stderr=terminal))
     Path("rows.jsonl").write_bytes(jsonl([{"text": passage(n), "code": told(n)} for n in range(COUNT)]))
     said = init("rows.jsonl", input=typed)
     assert "1. train on 'code' as the answer to 'text'\n  2. go on as it is" in said

@@ -22,6 +22,7 @@ from geo_diloco.runtime.wire.status import RunStatus
 from geo_diloco.tools.admin import status
 from geo_diloco.tools.admin.runs import local_runs, remove_run
 from geo_diloco.tools.admin.stopped import is_only_server_stopped
+from geo_diloco.tools.planning import plan
 from tests.support.node.finished_folder import MANIFEST, folder
 from tests.support.stored_runs import copy_run
 from tests.unit.node.folder.test_run_folders import FACTORY
@@ -94,6 +95,6 @@ def test_a_run_from_a_private_run_is_private(admission, monkeypatch):
     earlier = folder(Path("earlier"))
     RunDir(earlier).manifest.write_bytes(replace(MANIFEST, admission=admission).canonical_bytes())
     monkeypatch.setattr(init, "_model_of_run", lambda *_: Path("model"))
-    monkeypatch.setattr(init, "_corpus_manifest", lambda *_, **__: (manifest_template(), ""))
-    init.init(from_run="earlier")
+    monkeypatch.setattr(plan, "_recipe_plan", lambda *_: plan.RunPlan(text=manifest_template()))
+    init.init(from_run="earlier", device="cpu")
     assert load_manifest(Path("run.toml")).admission == admission

@@ -8,15 +8,15 @@ from dataclasses import replace
 import pytest
 
 from geo_diloco.errors import ConfigError, InviteError, RemoteProtocolError
+from geo_diloco.groups import host as host_module
+from geo_diloco.groups.client import GroupClient
+from geo_diloco.groups.folder import GroupAddress, GroupFolder, MemberRecord
+from geo_diloco.groups.host import GroupHost
+from geo_diloco.groups.membership import MemberFolder
 from geo_diloco.runtime.net.client import make_session
 from geo_diloco.runtime.wire.group import Announcement, CheckIn, GroupInvite, GroupStage, MemberState
 from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.invite import Invite, encode_fields
-from geo_diloco.tools.group import host as host_module
-from geo_diloco.tools.group.folder import GroupAddress, GroupFolder, MemberRecord
-from geo_diloco.tools.group.host import GroupHost
-from geo_diloco.tools.group.member import GroupClient
-from geo_diloco.tools.group.membership import MemberFolder
 from tests.support.ports import free_port
 
 
@@ -34,7 +34,7 @@ def host(tmp_path, monkeypatch):
 def check_in(invite, folder, state=MemberState.IDLE):
     async def ask():
         async with make_session() as session:
-            return await GroupClient(MemberFolder(invite, folder), session, name=folder.name).check_in(state)
+            return await GroupClient(MemberFolder(invite, folder), session, name=folder.name).check_in(state=state)
 
     return asyncio.run(ask())
 
@@ -46,6 +46,17 @@ def test_each_member_gets_only_its_own_invite(host, tmp_path):
     assert check_in(invite, tmp_path / "ada").invite == "gd1-ada"
     other = check_in(invite, tmp_path / "bo")
     assert (other.stage, other.invite, other.run) == (GroupStage.PREPARING, "", "")
+
+
+def test_only_a_trusted_member_gets_a_standby_invite_and_the_relays_secret(host, tmp_path):
+    invite = host.folder.invite()
+    ada = check_in(invite, tmp_path / "ada").member
+    host._address = host._address.model_copy(update={"relay": "relay://secret"})
+    host.announce(stage=GroupStage.TRAINING, run="1" * 40, invites={ada: "gd1-a"}, standby_invites={ada: "gd1-s"})
+    for is_trusted in (True, False):
+        host.folder.trust(["ada"], is_trusted=is_trusted)
+        answer = check_in(invite, tmp_path / "ada")
+        assert answer.is_trusted == bool(answer.standby_invite) == bool(answer.relay) == is_trusted
 
 
 def test_a_stranger_learns_nothing_and_leaves_no_record(host, tmp_path):

@@ -3,20 +3,24 @@
 import io
 import shlex
 import sys
+from pathlib import Path
 
 import pytest
 from rich.console import Console
 
 from geo_diloco.cli import app as cli
-from geo_diloco.cli.finetune.command import FinetuneCommand
-from geo_diloco.cli.finetune.view import screen
-from geo_diloco.cli.init import private_planner
-from geo_diloco.cli.init_data import EXAMPLE_CHATS, source_path
+from geo_diloco.cli.finetune import finetune_command
+from geo_diloco.cli.run_view import screen
+from geo_diloco.config import manifest_template
+from geo_diloco.groups.folder import GroupAddress, GroupFolder
+from geo_diloco.groups.runs.pending import PendingRun
+from geo_diloco.groups.runs.progress import MachineProgress, training_progress
 from geo_diloco.runtime.wire.group import GroupInvite
 from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.runtime.wire.status import LearnerInfo, RunStatus, ScheduleInfo
-from geo_diloco.tools.finetune.pending import PendingRun
-from geo_diloco.tools.finetune.progress import MachineProgress, training_progress
+from geo_diloco.tools.planning.data_keys import EXAMPLE_CHATS, source_path
+from geo_diloco.tools.planning.plan import plan_run
+from geo_diloco.tools.planning.request import RunRequest
 from tests.journeys import models
 from tests.journeys.choices import TABLE
 
@@ -26,6 +30,7 @@ RUN = Invite(run="a" * 40, bootstraps=(), contacts=("127.0.0.1:1",)).to_string()
 
 @pytest.fixture(autouse=True)
 def folder(tmp_path, monkeypatch):
+    monkeypatch.setattr("geo_diloco.cli.group_run.raise_on_signals", lambda: None)
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
     monkeypatch.chdir(tmp_path)
     (tmp_path / "rows.jsonl").write_text("{}")
@@ -40,6 +45,12 @@ def folder(tmp_path, monkeypatch):
         ("finetune m rows.jsonl --to rows.jsonl/model", "rows.jsonl is no folder that you can write to"),
         ("finetune m rows.jsonl --group lab", "GD-103: this machine owns no group"),
         ("finetune m rows.jsonl --epochs 0", "GD-103: --epochs 0"),
+        ("finetune m rows.jsonl --detach", "GD-103: --detach hands the run over to a member"),
+        ("start rows.jsonl --detach", "GD-103: --detach hands the run over to a member"),
+        ("start rows.jsonl --group lab --port 5", "--port: members find a group's run at the group's address"),
+        ("start rows.jsonl --group lab --json", "--json does not apply to a group's run"),
+        ("group trust lab ada", "owns no group"),
+        (f"join {GROUP} --parallel ddp", "--parallel ddp needs ranks"),
         ("group create lab", "GD-103: members need a way to reach this machine"),
         ("group create ../lab --announce 127.0.0.1", "can't name a group"),
         ("group create lab --announce 127.0.0.1:5", "give only a host"),
@@ -73,16 +84,35 @@ def test_a_new_port_alone_is_not_ignored(monkeypatch, capsys):
     assert "GD-103: members need a way to reach this machine" in capsys.readouterr().err
 
 
+@pytest.mark.parametrize(
+    ("command", "expected"),
+    [
+        ("finetune m rows.jsonl --group lab --detach", "name one with `geo-diloco group trust lab MEMBER`"),
+        ("start local.toml --group lab", "set serve = true for its local data"),
+        ("start own.toml --group lab", "a member lends none; start it without --group"),
+    ],
+)
+def test_a_run_that_a_group_cannot_serve_is_refused_before_it_is_founded(command, expected, monkeypatch, capsys):
+    GroupFolder("lab").set_address(GroupAddress(host="127.0.0.1", port=1, contacts=("127.0.0.1:1",)))
+    Path("local.toml").write_text(manifest_template().replace('"stdlib"', '"rows.jsonl"'))
+    Path("own.toml").write_text(manifest_template().replace('source = "stdlib"', 'own = "files"'))
+    monkeypatch.setattr(sys, "argv", ["geo-diloco", *shlex.split(command)])
+    with pytest.raises(SystemExit, match="2"):
+        cli.main()
+    assert expected in capsys.readouterr().err
+    assert not list(Path("state").glob("*/runs/*"))
+
+
 def test_advice_is_a_finetune_command():
-    command = FinetuneCommand({"model": "m", "data": ["a b.csv"], "lora": False}, ["--group", "lab"])
-    changed = command.changed({"force": True, "prompt": "{q}", "keep_rows": ["x=1"]})
-    assert str(changed) == "geo-diloco finetune m 'a b.csv' --no-lora --keep-rows x=1 --prompt '{q}' --group lab"
+    changed = RunRequest(model="m", data=["a b.csv"]).changed({"prompt": "{q}", "keep_rows": ["x=1"]})
+    command = finetune_command(changed, ["--group", "lab"])
+    assert command == "geo-diloco finetune m 'a b.csv' --no-lora --keep-rows x=1 --prompt '{q}' --group lab"
 
 
 @pytest.mark.parametrize("flags", [{}, {"learning_rate": 0.001, "epochs": 2}, {"lora": False}])
 def test_one_machine_trains_without_an_outer_optimizer_and_only_defaults_adapt(flags):
     chosen = {"model": str(models.model_folder(TABLE["model"][0])), "data": ["example"], "lora": True} | flags
-    manifest = private_planner(FinetuneCommand(chosen, []))(False)[1]
+    manifest = plan_run(RunRequest(**chosen, private=True)).manifest()
     rules = manifest.rules()
     assert (rules.outer.eta, rules.outer.mu) == (1, 0)
     assert rules.keeps_quality

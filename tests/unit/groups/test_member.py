@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from geo_diloco.config import PeerConfig, default_root
+from geo_diloco.config import default_root
 from geo_diloco.errors import (
     ConfigError,
     ConsentError,
@@ -17,72 +17,17 @@ from geo_diloco.errors import (
     RefusedError,
     ResourceError,
 )
+from geo_diloco.groups import learner as program
+from geo_diloco.groups import member as member_module
+from geo_diloco.groups import membership as membership_module
+from geo_diloco.groups.consent import check_is_built_in
+from geo_diloco.groups.member import ATTEMPTS
+from geo_diloco.groups.membership import MemberFolder
 from geo_diloco.manifest import Asset, ChatSpec, DataSpec, LoraSpec, ModelSpec, RunManifest, ScriptSpec, SourceSpec
 from geo_diloco.node.folder.bases import BASES_FOLDER, keep_bases, kept_base
 from geo_diloco.node.folder.rundir import RunDir
-from geo_diloco.runtime.wire.group import FORMAT, Announcement, GroupInvite, GroupStage, MemberState
-from geo_diloco.tools.group import learner as program
-from geo_diloco.tools.group import member as member_module
-from geo_diloco.tools.group import membership as membership_module
-from geo_diloco.tools.group.member import ATTEMPTS, GroupMember
-from geo_diloco.tools.group.membership import MemberFolder
-from geo_diloco.tools.group.process import LearnerOutcome
-
-INVITE = GroupInvite(group="a" * 64, name="lab", secret="s", contacts=("192.0.2.1:1",))
-
-
-class ScriptedLearner:
-    def __init__(self, config, on_output):
-        self.config = config
-        self.run = ""
-        self.is_ready = self.has_begun = self.is_leaving = False
-        self.outcome = None
-
-    def join(self, run, invite, run_dir, *, keeps_bases):
-        self.run = run
-        self.is_ready = True
-        run_dir.mkdir(exist_ok=True)
-        (run_dir / "rows").touch()
-
-    def begin(self):
-        self.has_begun = True
-
-    def leave(self):
-        self.is_leaving = True
-        self.outcome = LearnerOutcome()
-
-    def poll(self):
-        return self.outcome
-
-
-class Bench:
-    def __init__(self, root, monkeypatch, **settings):
-        self.root = root
-        self.learners = []
-        self.said = []
-        monkeypatch.setattr(member_module, "LearnerProcess", self._start)
-        self.member = GroupMember(MemberFolder(INVITE, root), PeerConfig(**settings), self.said.append)
-
-    def _start(self, *arguments):
-        self.learners.append(ScriptedLearner(*arguments))
-        return self.learners[-1]
-
-    def tell(self, stage, run=1, **fields):
-        fields |= {"group": "a" * 64, "member": "b" * 64, "nonce": "c" * 32, "run": f"{run:040x}" if run else ""}
-        self.member.hear(Announcement(**fields, stage=stage))
-        return self.act()
-
-    def act(self):
-        for _ in range(4):
-            self.member.act()
-        return self.member.report()[0]
-
-    def end(self, **outcome):
-        self.learners[-1].outcome = LearnerOutcome(**outcome)
-        return self.act()
-
-    def runs(self):
-        return [each.name[-1] for each in self.root.glob("group-run-*")]
+from geo_diloco.runtime.wire.group import FORMAT, GroupStage, MemberState
+from tests.support.scripted_member import INVITE, Bench
 
 
 @pytest.fixture
@@ -132,7 +77,7 @@ def test_a_failing_run_is_skipped_and_the_next_is_not(bench, failure, tries):
     while bench.end(failure=failure) != MemberState.SKIPPED:
         assert len(bench.learners) <= tries
     assert len(bench.learners) == tries
-    assert failure.code in bench.member.report()[1] and "too big" in bench.said[-1]
+    assert failure.code in bench.member.report()["detail"] and "too big" in bench.said[-1]
     assert not bench.runs()
     assert bench.tell(GroupStage.TRAINING, run=2) == MemberState.TRAINING
 
@@ -150,15 +95,33 @@ def test_a_failing_run_is_skipped_and_the_next_is_not(bench, failure, tries):
 def test_the_owner_learns_the_kind_of_a_failure_and_not_its_message(bench, kind, hint):
     bench.tell(GroupStage.TRAINING)
     assert bench.end(failure=kind("a private line")) == MemberState.SKIPPED
-    told = bench.member.report()[1]
+    told = bench.member.report()["detail"]
     assert "private" not in told
     assert hint in told
     assert "a private line" in bench.said[-1]
 
 
+def test_a_member_says_why_it_stopped_and_repeats_no_line(bench, monkeypatch):
+    bench.tell(GroupStage.TRAINING, title="small")
+    bench.member.tell("the relay does not answer", topic="link")
+    bench.act()
+    assert bench.said[-1] == "the relay does not answer"
+    monkeypatch.setattr(member_module, "ABSENT_S", -1)
+    bench.act()
+    assert "check this machine's connection" in bench.said[-1]
+
+
+def test_a_member_returns_to_a_run_that_is_extended(bench):
+    bench.tell(GroupStage.TRAINING)
+    bench.end(is_finished=True)
+    assert bench.tell(GroupStage.TRAINING) == MemberState.IDLE
+    bench.tell(GroupStage.FINISHED)
+    assert bench.tell(GroupStage.TRAINING) == MemberState.TRAINING
+
+
 def test_a_run_of_a_newer_release_is_skipped(bench):
     assert bench.tell(GroupStage.TRAINING, needs_format=FORMAT + 1) == MemberState.SKIPPED
-    assert "newer release" in bench.member.report()[1]
+    assert "newer release" in bench.member.report()["detail"]
     assert not bench.learners
 
 
@@ -182,9 +145,9 @@ def test_a_pause_ends_the_learner_and_keeps_its_checkpoint(bench):
     "changes", [{"script": ScriptSpec()}, {"model": ModelSpec(factory="os:system")}, {"data": DataSpec(own="files")}]
 )
 def test_a_run_that_needs_code_or_the_members_files_is_refused(changes):
-    program._check_is_built_in(RunManifest())
+    check_is_built_in(RunManifest())
     with pytest.raises(ConfigError, match="a member"):
-        program._check_is_built_in(replace(RunManifest(), **changes))
+        check_is_built_in(replace(RunManifest(), **changes))
 
 
 @pytest.mark.parametrize(
@@ -199,7 +162,7 @@ def test_a_run_that_needs_code_or_the_members_files_is_refused(changes):
 )
 def test_a_run_that_names_a_path_without_serving_it_is_refused(changes):
     with pytest.raises(ConsentError, match="a member"):
-        program._check_is_built_in(replace(RunManifest(), **changes))
+        check_is_built_in(replace(RunManifest(), **changes))
 
 
 def test_a_run_that_serves_the_owners_files_is_accepted():
@@ -209,7 +172,7 @@ def test_a_run_that_serves_the_owners_files_is_accepted():
         data=DataSpec(mix=mix, tokenizer="/base", chat=ChatSpec(template="/chat.jinja")),
         assets=(Asset(name="tokenizer/tokenizer.json", digest="0" * 64, size=1),),
     )
-    program._check_is_built_in(manifest)
+    check_is_built_in(manifest)
 
 
 @pytest.mark.parametrize("text", ["env:HOME", __file__])

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from rich.console import Console
 
-from geo_diloco.cli.demo.view import DemoFrame, LiveView, PlainView, count, frame, plain_line, size, sparkline
+from geo_diloco.cli.demo.view import DemoFrame, LiveView, PlainView, count, frame, plain_line, sparkline
 from geo_diloco.runtime.wire.status import RunStatus
 from tests.support.demo_status import STATUS
 
@@ -117,11 +117,6 @@ def test_a_sparkline_keeps_the_newest_and_can_be_ascii() -> None:
 )
 def test_counts_are_short(number: float, wanted: str) -> None:
     assert count(number) == wanted
-
-
-@pytest.mark.parametrize(("number", "wanted"), [(0, "0 B"), (999, "999 B"), (2_400_000, "2.4 MB"), (1e9, "1.0 GB")])
-def test_sizes_have_units(number: float, wanted: str) -> None:
-    assert size(number) == wanted
 
 
 def test_text_from_peers_is_bounded_and_has_no_control_characters() -> None:

@@ -12,14 +12,15 @@ from typing import Any
 from geo_diloco.common.proxies import ConnectError
 from geo_diloco.common.relay_address import RelayAddress
 from geo_diloco.errors import ConfigError, RunDirError
+from geo_diloco.groups.folder import GroupAddress, GroupFolder, GroupRecord, MemberRecord, MemberSighting
+from geo_diloco.groups.member import SEARCH_S
 from geo_diloco.node.api.thread import NodeThread
 from geo_diloco.runtime.discovery.addresses import wildcard_socket
 from geo_diloco.runtime.net.port_mapping import UpnpRouter
 from geo_diloco.runtime.server.group import port_error, serving_group
 from geo_diloco.runtime.server.relayed import setting_error
-from geo_diloco.runtime.wire.group import Announcement, CheckIn, GroupStage, MemberState, admission_proof
-from geo_diloco.tools.group.folder import GroupAddress, GroupFolder, GroupRecord, MemberRecord, MemberSighting
-from geo_diloco.tools.group.member import SEARCH_S
+from geo_diloco.runtime.server.responses import Refusal
+from geo_diloco.runtime.wire.group import STANDBYS_MAX, Announcement, CheckIn, GroupStage, MemberState, admission_proof
 
 MEMBERS_MAX = 128
 ROLL_CALL_S = SEARCH_S + 2.0
@@ -38,6 +39,7 @@ class GroupNotice:
     bases: Mapping[str, int] = field(default_factory=dict)
     invites: Mapping[str, str] = field(default_factory=dict)
     """By member. One that has none yet is told that the run is being prepared."""
+    standby_invites: Mapping[str, str] = field(default_factory=dict)
 
 
 class GroupHost:
@@ -86,6 +88,10 @@ class GroupHost:
             raise port_error(port, exc) from exc
         return {"host": "0.0.0.0", "announce": address.host, "port": port}
 
+    @property
+    def has_relay(self) -> bool:
+        return bool(self._address.relay)
+
     def announce(self, **changes: Any) -> None:
         self.notice = replace(self.notice, **changes)
 
@@ -97,8 +103,13 @@ class GroupHost:
     def wait_roll_call(self) -> None:
         time.sleep(max(0.0, self._opened_at + ROLL_CALL_S - time.monotonic()))
 
-    def wait_members(self, is_done: Callable[[MemberSighting], bool], limit_s: float) -> None:
-        """Wait until the members that are online have been told the current stage, and then report this."""
+    def wait_members(self, is_done: Callable[[MemberSighting], bool], limit_s: float, *, anew: bool = False) -> None:
+        """Wait until the members that are online have been told the current stage, and then report this.
+
+        With `anew`, only what they are told from now on counts.
+        """
+        if anew:
+            self._told = {}
         deadline = time.monotonic() + limit_s
         while time.monotonic() < deadline:
             online = {key: each for key, each in list(self._sightings.items()) if each.is_online}
@@ -119,23 +130,32 @@ class GroupHost:
                 is_member = _admit(record, check_in)
         except RunDirError as error:
             self._warn(str(error))
-            return Announcement(**reply, stage=GroupStage.CLOSED)
+            raise Refusal(503, "not-now", "the group's folder can't be read") from error
         if not is_member:
             self._sightings.pop(key, None)
             self._told.pop(key, None)
             return Announcement(**reply, stage=GroupStage.REFUSED)
-        self._sightings[key] = MemberSighting(
-            at=time.time(), state=check_in.state, detail=check_in.detail, run=check_in.run
-        )
+        reported = check_in.model_dump(include=set(MemberSighting.model_fields))
+        self._sightings[key] = MemberSighting(**reported, at=time.time())
         if time.monotonic() - self._saved_at >= SAVE_S:
             self._save()
         notice = self.notice
         self._told[key] = notice.stage
+        is_trusted = record.members[key].is_trusted
+        reply |= {"is_trusted": is_trusted, "ongoing": record.ongoing, "awaited": record.awaited}
+        reply["relay"] = self._address.relay if is_trusted else ""
         invite = notice.invites.get(key, "")
         if not invite and notice.stage in (GroupStage.GATHERING, GroupStage.TRAINING):
             return Announcement(**reply, stage=GroupStage.PREPARING)
         return Announcement(
-            **reply, stage=notice.stage, run=notice.run, title=notice.title[:100], invite=invite, bases={**notice.bases}
+            **reply,
+            stage=notice.stage,
+            run=notice.run,
+            title=notice.title[:100],
+            invite=invite,
+            bases={**notice.bases},
+            standby_invite=notice.standby_invites.get(key, "") if is_trusted else "",
+            standbys=record.standby_addresses()[:STANDBYS_MAX],
         )
 
     def _save(self) -> None:

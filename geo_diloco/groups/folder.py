@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import secrets
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
@@ -15,12 +15,13 @@ from geo_diloco.common.observability import printable
 from geo_diloco.config import state_root
 from geo_diloco.errors import ConfigError, RunDirError
 from geo_diloco.runtime.storage.disk import atomic_write
-from geo_diloco.runtime.wire.group import GROUP_NAME, GroupInvite, MemberState
+from geo_diloco.runtime.wire.group import AWAITED_MAX, GROUP_NAME, GroupInvite, MemberState, StandbyState
 from geo_diloco.runtime.wire.identity import Identity
 
 ONLINE_S = 10.0
 """A member counts as offline this long after its last check-in."""
 ID_PREFIX_MIN = 6
+PEERS_KEPT = 64
 _LOCK_POLL_S = 0.2
 
 
@@ -44,6 +45,11 @@ class MemberRecord(BaseModel):
     """The last run that merged its work."""
     run_tokens: dict[str, int] = {}
     """By the peer ids that it had in that run."""
+    peers: list[str] = []
+    """The ids of its newest learners, which may have left by the time that the owner returns."""
+    is_trusted: bool = False
+    standby_address: str = ""
+    """Where its standby last served."""
 
     @property
     def runs(self) -> int:
@@ -52,6 +58,10 @@ class MemberRecord(BaseModel):
     @property
     def tokens(self) -> int:
         return self.earlier_tokens + sum(self.run_tokens.values())
+
+    def add_peer(self, peer: str) -> None:
+        if peer not in self.peers:
+            self.peers = [*self.peers, peer][-PEERS_KEPT:]
 
     def credit(self, run: str, merged: dict[str, int]) -> None:
         if run != self.run:
@@ -67,6 +77,25 @@ class GroupRecord(BaseModel):
     secret: str
     address: GroupAddress
     members: dict[str, MemberRecord] = {}
+    ongoing: str = ""
+    awaited: list[str] = []
+    """As in `Announcement`."""
+
+    def standby_addresses(self) -> list[str]:
+        return [each.standby_address for each in self.members.values() if each.is_trusted and each.standby_address]
+
+    def share(self, run: str) -> None:
+        """Note that a member stands by for the run."""
+        self.ongoing = run
+        if run not in self.awaited:
+            self.awaited = [*self.awaited, run][-AWAITED_MAX:]
+
+    def settle(self, run: str, *, has_everything: bool) -> None:
+        """Note that the run has finished, or that its owner has stopped it."""
+        if self.ongoing == run:
+            self.ongoing = ""
+        if has_everything and run in self.awaited:
+            self.awaited.remove(run)
 
 
 class MemberSighting(BaseModel):
@@ -76,6 +105,14 @@ class MemberSighting(BaseModel):
     state: str = MemberState.OFFLINE
     detail: str = ""
     run: str = ""
+    has_seen_end: bool = False
+    standby: str = StandbyState.UNABLE
+    has_address: bool = False
+    kept: dict[str, bool] = {}
+
+    def stands_by(self, run: str) -> bool:
+        states = (StandbyState.STARTING, StandbyState.RUNNING, StandbyState.COMPLETE)
+        return self.is_online and self.run == run and self.standby in states
 
     @property
     def is_online(self) -> bool:
@@ -164,14 +201,23 @@ class GroupFolder:
     def remove_member(self, wanted: str) -> MemberRecord:
         """Remove a member, given its name or id. The invite changes, because that member could return with it."""
         with self.editing() as record:
-            members = record.members
-            found = [key for key, each in members.items() if each.name == wanted]
-            found = found or [key for key in members if len(wanted) >= ID_PREFIX_MIN and key.startswith(wanted)]
-            if len(found) != 1:
-                problem = f"{len(found) or 'no'} members of {self.name} match {printable(wanted[:64])!r}"
-                raise ConfigError(problem, remedy=f"give a name or an id from `geo-diloco group members {self.name}`")
+            key = self._find(record, wanted)
             record.secret = _new_secret()
-            return members.pop(found[0])
+            return record.members.pop(key)
+
+    def trust(self, wanted: Sequence[str], *, is_trusted: bool) -> None:
+        """Let members take over as the syncer, or not any more. Raises ConfigError, and then changes nothing."""
+        with self.editing() as record:
+            for each in wanted:
+                record.members[self._find(record, each)].is_trusted = is_trusted
+
+    def _find(self, record: GroupRecord, wanted: str) -> str:
+        found = [key for key, each in record.members.items() if each.name == wanted]
+        found = found or [key for key in record.members if len(wanted) >= ID_PREFIX_MIN and key.startswith(wanted)]
+        if len(found) != 1:
+            problem = f"{len(found) or 'no'} members of {self.name} match {printable(wanted[:64])!r}"
+            raise ConfigError(problem, remedy=f"give a name or an id from `geo-diloco group members {self.name}`")
+        return found[0]
 
     def sightings(self) -> dict[str, MemberSighting]:
         with suppress(OSError, ValidationError):

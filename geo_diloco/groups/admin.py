@@ -1,26 +1,33 @@
-"""Create a group, and list its members."""
+"""Create a group, list its members, and change their rights."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
-from contextlib import ExitStack
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack, suppress
 from typing import Any
 
 from geo_diloco.config import PeerConfig, split_announce
-from geo_diloco.errors import ConfigError
+from geo_diloco.errors import ConfigError, GeoDilocoError
+from geo_diloco.groups.folder import GroupAddress, GroupFolder, MemberSighting, taking_turns
+from geo_diloco.groups.host import GroupHost
+from geo_diloco.groups.runs.crew import revoke_lost_rights
+from geo_diloco.manifest import RunId
 from geo_diloco.node.addresses.invites import lan_addresses
 from geo_diloco.node.addresses.settings import address_warning, relay_of
+from geo_diloco.node.folder.finished import local_folders
 from geo_diloco.node.startup.relay import check_relay
 from geo_diloco.runtime.net.port_mapping import UpnpRouter
 from geo_diloco.runtime.wire.group import GroupStage, MemberState
 from geo_diloco.runtime.wire.urls import host_port, route_of
-from geo_diloco.tools.group.folder import GroupAddress, GroupFolder, MemberSighting, taking_turns
-from geo_diloco.tools.group.host import GroupHost
 
 
 class _Served(Exception):
     """Another command serves the group."""
+
+
+def _give_up() -> None:
+    raise _Served
 
 
 def create_group(folder: GroupFolder, config: PeerConfig, *, port_mapping: bool, warn: Callable[[str], None]) -> None:
@@ -62,14 +69,11 @@ def _direct_address(config: PeerConfig, *, port_mapping: bool, warn: Callable[[s
 
 
 def list_members(folder: GroupFolder, warn: Callable[[str], None]) -> list[dict[str, Any]]:
-    """Describe the members. Unless a fine-tune serves the group, serve it until all have checked in."""
-
-    def give_up() -> None:
-        raise _Served
+    """Describe the members. Unless a run serves the group, serve it until all have checked in."""
 
     with ExitStack() as stack:
         try:
-            stack.enter_context(taking_turns(folder.turn, give_up))
+            stack.enter_context(taking_turns(folder.turn, _give_up))
             host = GroupHost(folder, GroupStage.CLOSED, warn)
             with host.serving():
                 host.wait_roll_call()
@@ -91,6 +95,30 @@ def list_members(folder: GroupFolder, warn: Callable[[str], None]) -> list[dict[
                 "seen_at": seen.at or None,
                 "runs": member.runs,
                 "tokens": member.tokens,
+                "trusted": member.is_trusted,
             }
         )
     return sorted(rows, key=lambda row: str(row["name"]))
+
+
+def change_trust(folder: GroupFolder, members: Sequence[str], *, is_trusted: bool, warn: Callable[[str], None]) -> None:
+    """Raises ConfigError for a name that is no member's."""
+    try:
+        folder.trust(members, is_trusted=is_trusted)
+    except ConfigError:  # a machine is listed only once it has met the owner
+        list_members(folder, warn)
+        folder.trust(members, is_trusted=is_trusted)
+    if not is_trusted:
+        revoke_in_detached_run(folder, warn)
+
+
+def revoke_in_detached_run(folder: GroupFolder, warn: Callable[[str], None]) -> None:
+    """Apply the members' rights to a run that goes on without this machine. A command that serves it does so too."""
+    with suppress(_Served), taking_turns(folder.turn, _give_up):
+        record = folder.read()
+        folders = local_folders(RunId(record.ongoing)) if record.ongoing else []
+        for each in (each for each in folders if each.key.exists()):
+            try:
+                revoke_lost_rights(each.root, record)
+            except GeoDilocoError as error:
+                warn(f"the current run will learn of this when you repeat its command: {error.problem}")

@@ -1,4 +1,4 @@
-"""Remember which run an unfinished `finetune` command has founded, so that the same command resumes it."""
+"""Remember which run an unfinished command has founded, and for which group, so that the same command resumes it."""
 
 from __future__ import annotations
 
@@ -8,16 +8,27 @@ import json
 import os
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
+from dataclasses import asdict
 from itertools import islice
 from pathlib import Path
 
 from geo_diloco.config import state_root
 from geo_diloco.node.folder.rundir import RunDir, disk_failures
 from geo_diloco.runtime.storage.disk import atomic_write
+from geo_diloco.tools.planning.data_keys import source_path
+from geo_diloco.tools.planning.request import RunRequest
 
 FILES_MAX = 10_000
 READ_BYTES_MAX = 256 << 20
 """Files are compared by their content up to this total, and then by their sizes and times."""
+_GROUP_FILE = "group.txt"
+_ALWAYS_COMPARED = (
+    *("model", "data", "lora", "from_scratch", "revision", "text_field", "encoding", "token_dtype", "learners"),
+    *("syncer_link", "uplink", "step_seconds", "weight", "epochs", "learning_rate", "sequence_length"),
+    *("messages_field", "prompt_field", "answer_field", "chat_template", "train_on", "keep_rows", "ignore_field"),
+    *("each", "best", "answer_if", "system", "prompt", "answer", "text", "test_data"),
+)
+"""The options of 0.12.0's `finetune`. Others count only if they are given, so that its commands still resume."""
 
 
 class PendingRun:
@@ -30,6 +41,21 @@ class PendingRun:
             folder.mkdir(parents=True, exist_ok=True)
         self._pointer = folder / hashlib.sha256(facts.encode()).hexdigest()[:32]
         self.lock = self._pointer.with_suffix(".lock")
+
+    @classmethod
+    def of_finetune(cls, request: RunRequest, group: str | None) -> PendingRun:
+        options = {name: value for name, value in asdict(request).items() if value or name in _ALWAYS_COMPARED}
+        sources = [source_path(each) for each in (*(request.data or ()), request.test_data) if each]
+        return cls(options | {"group": group}, filter(None, [request.model, *sources, request.chat_template]))
+
+    @classmethod
+    def of_start(cls, source: Path, group: str, run_dir: Path | None) -> PendingRun:
+        """`source` is a manifest, or the folder of a run."""
+        if source.is_file():
+            return cls({"start": run_dir and run_dir.resolve(), "group": group}, [str(source)])
+        pending = cls({"start": source.resolve()}, [])
+        pending.begin(source)
+        return pending
 
     def folder(self) -> Path | None:
         """Return the founder's folder, unless there is none or the user has removed it."""
@@ -45,6 +71,18 @@ class PendingRun:
     def end(self) -> None:
         self._pointer.unlink(missing_ok=True)
         self.lock.unlink(missing_ok=True)
+
+
+def record_group(root: Path, group: str) -> None:
+    with disk_failures(root):
+        atomic_write(root / _GROUP_FILE, group.encode())
+
+
+def group_of(root: Path) -> str | None:
+    """Return the group that the run in this founder's folder was last served to."""
+    with suppress(OSError, ValueError):
+        return (root / _GROUP_FILE).read_text("ascii").strip()
+    return None
 
 
 def _file_facts(source: str) -> Iterator[object]:

@@ -4,19 +4,20 @@ from __future__ import annotations
 
 import shutil
 import time
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 from pathlib import Path
 
 import tomli_w
+from pydantic import BaseModel
 
 from geo_diloco.config import PeerConfig, default_root, state_root
 from geo_diloco.errors import ConfigError, InviteError
 from geo_diloco.manifest import RunId
 from geo_diloco.node.folder.bases import BASES_FOLDER, bases_bytes, prune_bases
-from geo_diloco.node.folder.rundir import RunDir, disk_failures
+from geo_diloco.node.folder.rundir import STANDBY_FOLDER, RunDir, disk_failures
 from geo_diloco.runtime.storage.disk import atomic_write
-from geo_diloco.runtime.wire.group import GroupInvite
+from geo_diloco.runtime.wire.group import AWAITED_MAX, Announcement, GroupInvite
 from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.system import autostart
 
@@ -24,8 +25,18 @@ BASES_BYTES = 50_000_000_000
 """Without `--max-disk`, bases take at most this much, and at most half of the space that is free for them."""
 ABANDONED_S = 86400.0
 """How long the files of a run are kept after its owner has stopped it."""
+KEPT_DAYS = 14
+"""How long a standby's state, and with it a finished run's model, waits for the owner."""
+_END_FILE = "complete"
 _RUN_PREFIX = "group-run-"
 _INVITE_FILE = "group-invite.txt"
+
+
+class OngoingRun(BaseModel):
+    """What a member needs to go on with a run while the owner is away."""
+
+    announcement: Announcement
+    has_seen_end: bool = False
 
 
 class MemberFolder:
@@ -34,6 +45,9 @@ class MemberFolder:
         self.root = (root or state_root() / "memberships" / invite.group[:16]).absolute()
         self._key = self.root / "group-member.key"
         self._settings = self.root / "group-settings.toml"
+        self._ongoing = self.root / "group-ongoing.json"
+        self.awaited: Collection[str] | None = None
+        """The runs whose standby's state must be kept. Until the owner has said, that is all of them."""
         self._login_name = f"geo-diloco-{invite.name}-{invite.group[:8]}"
 
     @classmethod
@@ -85,40 +99,104 @@ class MemberFolder:
         with disk_failures(self.root):
             if self._settings.exists():
                 autostart.remove(self._login_name)
+            self.awaited = ()
             self.remove_runs()
             shutil.rmtree(self.root / BASES_FOLDER, ignore_errors=True)
-            for path in (self._settings, self._key, self.root / _INVITE_FILE):
+            for path in (self._settings, self._ongoing, self._key, self.root / _INVITE_FILE):
                 path.unlink(missing_ok=True)
 
     def run_folder(self, run: str) -> Path:
         return self.root / f"{_RUN_PREFIX}{run}"
 
+    def standby_folder(self, run: str) -> Path:
+        return self.run_folder(run) / STANDBY_FOLDER
+
+    def ongoing(self) -> OngoingRun | None:
+        with suppress(OSError, ValueError):
+            return OngoingRun.model_validate_json(self._ongoing.read_bytes())
+        return None
+
+    def save_ongoing(self, run: OngoingRun | None) -> None:
+        with suppress(OSError):  # a full disk then costs only the return after a restart
+            if run is None:
+                self._ongoing.unlink(missing_ok=True)
+            else:
+                atomic_write(self._ongoing, run.model_dump_json().encode(), mode=0o600)
+
+    def kept_runs(self) -> dict[str, bool]:
+        """Return the runs of which a standby's state is here, and whether each is complete."""
+        standbys = {_run_of(each): RunDir(each / STANDBY_FOLDER) for each in self._run_folders()}
+        kept = [(run, (each.root / _END_FILE).exists()) for run, each in standbys.items() if each.joined.exists()]
+        return dict(kept[:AWAITED_MAX])
+
+    def mark_complete(self, run: str, *, is_complete: bool = True) -> None:
+        mark = self.standby_folder(run) / _END_FILE
+        with suppress(OSError):
+            if is_complete:
+                mark.touch()
+            else:
+                mark.unlink()
+
+    def kept_bytes(self, *, without: str) -> int:
+        return sum(RunDir(self.standby_folder(run)).num_bytes() for run in self.kept_runs() if run != without)
+
     def remove_runs(self, *, keep: str = "") -> None:
-        for folder in self.root.glob(f"{_RUN_PREFIX}*"):
-            if folder != self.run_folder(keep):
+        """Delete the files of the other runs, except for a standby's state that the owner awaits."""
+        for folder in self._run_folders():
+            if folder == self.run_folder(keep):
+                continue
+            if self.is_awaited(_run_of(folder)):
+                _remove_learners(folder)
+            else:
                 _remove_run(folder)
 
-    def remove_abandoned_runs(self) -> None:
-        for folder in self.root.glob(f"{_RUN_PREFIX}*"):
+    def remove_old_runs(self, *, keep: str = "") -> None:
+        """Delete the runs that were abandoned, and the models that the owner has collected."""
+        kept = self.kept_runs()
+        for folder in set(self._run_folders()) - {self.run_folder(keep)}:
+            is_awaited = self.is_awaited(_run_of(folder))
+            is_collected = kept.get(_run_of(folder)) and not is_awaited
             with suppress(OSError):
-                if time.time() - max(each.stat().st_mtime for each in (folder, *folder.iterdir())) > ABANDONED_S:
+                paths = (folder, *folder.iterdir(), *folder.glob(f"{STANDBY_FOLDER}/*"))
+                age_s = time.time() - max(each.stat().st_mtime for each in paths)
+                if is_collected or age_s > (86400 * KEPT_DAYS if is_awaited else ABANDONED_S):
                     _remove_run(folder)
+
+    def _run_folders(self) -> list[Path]:
+        return sorted(self.root.glob(_RUN_PREFIX + "[0-9a-f]" * 40))
+
+    def is_awaited(self, run: str) -> bool:
+        has_state = RunDir(self.standby_folder(run)).joined.exists()
+        return has_state and (self.awaited is None or run in self.awaited)
 
     def limit_disk(self, max_disk: int, bases: Mapping[str, int]) -> None:
         """Delete other bases until they fit beside the current run, which has these."""
         limit = max_disk or min(BASES_BYTES, (shutil.disk_usage(self.root).free + bases_bytes(self.root)) // 2)
-        stored = sum(RunDir(folder).num_bytes() for folder in self.root.glob(f"{_RUN_PREFIX}*"))
+        stored = sum(RunDir(each).num_bytes() for run in self._run_folders() for each in (run, run / STANDBY_FOLDER))
         needed = sum(bases.values())
         if max_disk and needed > max_disk:  # the run will be skipped
             needed = 0
         prune_bases(self.root, limit - max(stored, needed), bases)
 
 
+def _run_of(folder: Path) -> str:
+    return folder.name.removeprefix(_RUN_PREFIX)
+
+
+def _remove_learners(folder: Path) -> None:
+    with suppress(OSError):
+        for path in folder.iterdir():
+            if not path.is_dir():
+                path.unlink()
+            elif path.name != STANDBY_FOLDER:
+                shutil.rmtree(path, ignore_errors=True)
+
+
 def _remove_run(folder: Path) -> None:
     """Delete a run's files, and the contacts that its learner has left for other peers on this machine."""
     shutil.rmtree(folder, ignore_errors=True)
     with suppress(OSError, ConfigError):
-        shared = RunDir(default_root(RunId(folder.name.removeprefix(_RUN_PREFIX))))
+        shared = RunDir(default_root(RunId(_run_of(folder))))
         has_only_contacts = list(shared.root.iterdir()) == [shared.contacts]
         if has_only_contacts:
             shared.contacts.unlink()

@@ -1,4 +1,4 @@
-"""What the owner sees of a fine-tune while it runs."""
+"""What the owner sees of a run while it is served."""
 
 from __future__ import annotations
 
@@ -23,6 +23,7 @@ class MachineProgress:
     state: str
     detail: str = ""
     tokens_per_s: float = 0.0
+    is_here: bool = False
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -40,7 +41,7 @@ class GroupForecast:
 
 
 @dataclass(frozen=True, kw_only=True)
-class FineTuneProgress:
+class RunProgress:
     phase: str
     share: float = 0.0
     loss: float | None = None
@@ -52,7 +53,7 @@ class FineTuneProgress:
     forecast: GroupForecast | None = None
 
 
-def training_progress(status: RunStatus, machines: Sequence[MachineProgress]) -> FineTuneProgress:
+def training_progress(status: RunStatus, machines: Sequence[MachineProgress]) -> RunProgress:
     """Count work that is not merged yet too, since a short run has few merges."""
     learners = [each for each in status.learners if each.connected]
     budget = status.schedule.stop_tokens if status.schedule else 0
@@ -61,7 +62,7 @@ def training_progress(status: RunStatus, machines: Sequence[MachineProgress]) ->
     rate = sum(each.tokens_per_s for each in learners)
     losses = [each.loss for each in learners if each.loss is not None]
     is_closing = status.finished or share >= 1
-    return FineTuneProgress(
+    return RunProgress(
         phase="measuring the result" if is_closing else "training",
         share=1.0 if is_closing else min(share, SHARE_MAX),
         loss=fmean(losses) if losses else None,
@@ -74,18 +75,21 @@ def training_progress(status: RunStatus, machines: Sequence[MachineProgress]) ->
 
 
 def _forecast(status: RunStatus, machines: Sequence[MachineProgress], share: float) -> GroupForecast | None:
-    """Return None until several machines have shown their speeds. The first of `machines` is this one."""
+    """Return None until several machines have shown their speeds."""
     rates = [each.tokens_per_s for each in machines if each.tokens_per_s]
     if len(rates) < 2 or status.plan is None or status.schedule is None or not status.epoch:
+        return None
+    if not status.schedule.stop_tokens:
         return None
     if median(each.step for each in status.learners if each.connected) < FORECAST_STEPS:
         return None
     budget = status.schedule.stop_tokens
+    own_rate = next((each.tokens_per_s for each in machines if each.is_here), 0.0)
     return GroupForecast(
         machines=len(rates),
         seconds=(1 - share) * budget / sum(rates),
-        alone_seconds=(1 - share) * (status.plan.own_budget or budget) / (machines[0].tokens_per_s or max(rates)),
-        is_alone_here=bool(machines[0].tokens_per_s),
+        alone_seconds=(1 - share) * (status.plan.own_budget or budget) / (own_rate or max(rates)),
+        is_alone_here=bool(own_rate),
         token_factor=status.plan.token_factor,
         fixed_epochs=None if status.plan.own_budget else status.epoch * budget / status.tokens_total,
     )

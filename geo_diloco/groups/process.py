@@ -3,23 +3,25 @@
 from __future__ import annotations
 
 import json
+import os
 import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
-from typing import IO, Any
+from typing import IO, Any, Literal
 
 from geo_diloco import errors
 from geo_diloco.common.machine_settings import NO_HOST
 from geo_diloco.config import PeerConfig
 from geo_diloco.errors import GeoDilocoError
+from geo_diloco.runtime.wire.group import MemberState
 from geo_diloco.system.processes import start_detached
 
-PROGRAM = "geo_diloco.tools.group.learner"
+PROGRAM = "geo_diloco.groups.learner"
 LEAVE_S = 90.0
 """How long a learner may take to hand in its work and save, before it is killed."""
 LINE_BYTES_MAX = 1 << 14
@@ -35,33 +37,65 @@ class LearnerOutcome:
     failure: GeoDilocoError | None = None
 
 
-class LearnerProcess:
+@dataclass(frozen=True, kw_only=True)
+class JoinOrder:
+    invite: str
+    run_dir: Path
+    keeps_bases: bool = False
+    settings: dict[str, Any] = field(default_factory=dict)
+    """Those that were not known when the process began."""
+
+
+class PeerProcess:
     """It begins to import its libraries at once, and waits for `join`."""
 
-    def __init__(self, config: PeerConfig, on_output: Callable[[str], None], *, describes: bool = False) -> None:
-        """`on_output` gets each line of the learner's log, in another thread."""
+    def __init__(
+        self,
+        config: PeerConfig,
+        on_output: Callable[[str], None],
+        *,
+        role: Literal["describe", "standby"] | None = None,
+        variables: Mapping[str, str] | None = None,
+    ) -> None:
+        """`on_output` gets each line of its log, in another thread. Without a `role`, it is a learner."""
+        self.config = config
         self.run = ""
         """The run that it was told to join."""
-        self.is_ready = False
         self.has_begun = False
+        self.is_complete = False
+        """Whether a standby has the finished run's model, and its report if it is the syncer."""
         self.device: tuple[str, bool] | None = None
-        """With `describes`: the device's name, and whether it is a GPU."""
+        """With `describe`: the device's name, and whether it is a GPU."""
+        self._gpus: list[str] | None = None
+        self._is_ready = False
         self._outcome: LearnerOutcome | None = None
         self._kill_at: float | None = None
-        command = [sys.executable, "-P", "-m", PROGRAM, *["describe"] * describes]
+        command = [sys.executable, "-P", "-m", PROGRAM, *([role] if role else ())]
         pipe = subprocess.PIPE
-        self._process = start_detached(command, stdin=pipe, stdout=pipe, stderr=pipe)
+        environment = {**os.environ, **(variables or {})}
+        self._process = start_detached(command, stdin=pipe, stdout=pipe, stderr=pipe, env=environment)
         self._readers = [
             _read_lines(self._process.stdout, self._take_event),
             _read_lines(self._process.stderr, lambda line: on_output(line.decode(errors="replace").rstrip())),
         ]
-        # The owner names the run's one server, and its members come and go too freely to be electors.
-        fixed = {"dht_host": NO_HOST, "elector": False, "parallel": "off"}
-        self._send({"log_level": "warning"} | config.model_dump(mode="json", exclude_unset=True) | fixed)
+        given = config.model_dump(mode="json", exclude_unset=True)
+        # The owner and the chain name the run's servers, so no DHT is needed.
+        self._send({"log_level": "warning", "parallel": "off"} | given | {"dht_host": NO_HOST})
 
-    def join(self, run: str, invite: str, run_dir: Path | None, *, keeps_bases: bool) -> None:
+    @property
+    def is_ready(self) -> bool:
+        return self._is_ready
+
+    @property
+    def state(self) -> MemberState:
+        """That of a learner."""
+        if not self.is_ready:
+            return MemberState.LOADING
+        return MemberState.TRAINING if self.has_begun else MemberState.READY
+
+    def join(self, run: str, order: JoinOrder) -> None:
         self.run = run
-        self._send({"invite": invite, "run_dir": run_dir and str(run_dir), "keeps_bases": keeps_bases})
+        self._send(asdict(order) | {"run_dir": str(order.run_dir)})
 
     def begin(self) -> None:
         """Let it train as soon as it is ready."""
@@ -91,7 +125,7 @@ class LearnerProcess:
             self._stdin.close()
         if self._outcome is None and status != 0 and not self.is_leaving:
             cause = "was killed, perhaps for lack of memory" if status < 0 else f"crashed with exit status {status}"
-            return LearnerOutcome(failure=GeoDilocoError(f"the learner {cause}"))
+            return LearnerOutcome(failure=GeoDilocoError(f"its process {cause}"))
         return self._outcome or LearnerOutcome()
 
     def wait(self) -> LearnerOutcome:
@@ -105,7 +139,10 @@ class LearnerProcess:
         try:
             self.wait()
         finally:
-            self._process.kill()
+            self.kill()
+
+    def kill(self) -> None:
+        self._process.kill()
 
     @property
     def _stdin(self) -> IO[bytes]:
@@ -123,9 +160,12 @@ class LearnerProcess:
         except ValueError:  # a start-up hook of Python has printed something
             return
         if event["event"] == "ready":
-            self.is_ready = True
+            self._is_ready = True
+        elif event["event"] == "complete":
+            self.is_complete = event["is_complete"]
         elif event["event"] == "device":
             self.device = event["name"], event["has_gpu"]
+            self._gpus = event.get("gpus", [])
         elif "kind" in event:
             self._outcome = LearnerOutcome(failure=getattr(errors, event["kind"])(event["problem"]))
         else:

@@ -1,4 +1,4 @@
-"""Turn the options of `init` into the manifest's [data] section."""
+"""Turn a request into the manifest's [data] section."""
 
 from __future__ import annotations
 
@@ -8,15 +8,19 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from geo_diloco.cli.options import given_with, option_flag
 from geo_diloco.errors import ConfigError
+from geo_diloco.tools.planning.request import (
+    COLUMN_OPTIONS,
+    ROW_OPTIONS,
+    TEMPLATES,
+    RunRequest,
+    given_with,
+    option_flag,
+)
 
 EXAMPLE = "example"
 """As a source, this names `EXAMPLE_CHATS`, unless a file or folder has that name."""
 EXAMPLE_CHATS = Path(__file__).with_name("example-chats.jsonl")
-TEMPLATES = ("system", "prompt", "answer", "text")
-ROW_OPTIONS = ("each", "best", *TEMPLATES, "answer_if")
-COLUMN_OPTIONS = ("text_field", "messages_field", "prompt_field", "answer_field")
 _SOURCE_OPTIONS = {
     **{key: key for key in (*COLUMN_OPTIONS, "encoding", "token_dtype", "keep_rows")},
     "ignored_fields": "ignore_field",
@@ -25,25 +29,24 @@ OPTION_OF_KEY = {**_SOURCE_OPTIONS, "sequence_length": "sequence_length", "chat.
 """Maps keys of the section to the options that set them, so that messages can name the option."""
 
 
-def data_keys(options: Mapping[str, Any]) -> dict[str, object]:
+def data_keys(request: RunRequest) -> dict[str, object]:
     """Build the section. Raises ConfigError.
 
     Chat settings are included unless the flags ask for a single source of plain text. They make a source that has both
     conversations and a text column be read as conversations.
     """
-    sources = [options["data"]] if isinstance(options["data"], str) else options["data"]
-    sources = sources and list(map(source_path, sources))
-    weights = options["weight"]
+    sources = list(map(source_path, request.data or ()))
+    weights = request.weight
     dependent = ("chat_template", "train_on", "weight", *_SOURCE_OPTIONS.values(), *ROW_OPTIONS)
-    given = {name: options[name] for name in dependent if options[name] not in (None, [])}
-    describes_sites = options["own_data"] and not weights
+    given = {name: value for name in dependent if (value := getattr(request, name)) not in (None, [])}
+    describes_sites = request.own_data and not weights
     given_with("--data", data=sources or describes_sites or None, **given)
-    if options["test_data"] and (not sources or options["own_data"]):
+    if request.test_data and (not sources or request.own_data):
         raise ConfigError(
             "--test-data needs a corpus of the run's own; give --data without --own-data, or leave it out"
         )
     formats = _formats(given)
-    chat = {"template": options["chat_template"], "train_on": options["train_on"] or "assistant"}
+    chat = {"template": request.chat_template, "train_on": request.train_on or "assistant"}
     if not sources:
         return {"own": "files", **formats, "chat": chat} if given else {}
     if weights and (len(weights) != len(sources) or len(sources) == 1):
@@ -55,10 +58,10 @@ def data_keys(options: Mapping[str, Any]) -> dict[str, object]:
     if len(sources) > 1:
         pairs = zip(sources, weights or [1.0] * len(sources), strict=True)
         keys = {"mix": [{"source": source, "weight": weight, **formats} for source, weight in pairs]}
-    if options["test_data"]:
-        keys["test_source"] = options["test_data"]
+    if request.test_data:
+        keys["test_source"] = request.test_data
     is_text = "text_field" in given or "text" in given or sources[0] == "stdlib"
-    if len(sources) > 1 or not is_text or options["chat_template"] or options["train_on"]:
+    if len(sources) > 1 or not is_text or request.chat_template or request.train_on:
         keys["chat"] = chat
     return keys
 

@@ -1,4 +1,4 @@
-"""Show a fine-tune's progress: as one live view on a terminal, and elsewhere as a line for each change."""
+"""Show a run's progress: as one live view on a terminal, and elsewhere as a line for each change."""
 
 from __future__ import annotations
 
@@ -16,15 +16,15 @@ from rich.text import Text
 
 from geo_diloco.cli.options import say
 from geo_diloco.common.observability import printable
+from geo_diloco.groups.runs.progress import GroupForecast, MachineProgress, RunProgress
 from geo_diloco.monitoring.outlook import duration_text, rate_text
-from geo_diloco.tools.finetune.progress import FineTuneProgress, GroupForecast, MachineProgress
 
 LINE_EVERY_S = 15.0
 FORECAST_AFTER_S = 5.0
 """The syncer needs this long to average the speeds. A shorter run needs no forecast."""
 
 
-class FineTuneView:
+class RunView:
     """All text comes from `Text`, which Rich never parses for markup."""
 
     def __init__(self) -> None:
@@ -53,7 +53,7 @@ class FineTuneView:
             finally:
                 self._live = None
 
-    def show(self, progress: FineTuneProgress) -> None:
+    def show(self, progress: RunProgress) -> None:
         if progress.forecast is not None:
             self._say_forecast(progress.forecast)
         if self._live is not None:
@@ -81,7 +81,7 @@ class FineTuneView:
                 self.say(line)
 
 
-def screen(progress: FineTuneProgress) -> RenderableType:
+def screen(progress: RunProgress) -> RenderableType:
     heading = Table.grid(padding=(0, 1))
     bar = ProgressBar(total=1.0, completed=progress.share, width=16)
     heading.add_row(Text(progress.phase, "bold"), bar, Text(", ".join(_figures(progress))))
@@ -104,7 +104,7 @@ def forecast_lines(forecast: GroupForecast) -> list[str]:
     return lines
 
 
-def _figures(progress: FineTuneProgress) -> list[str]:
+def _figures(progress: RunProgress) -> list[str]:
     figures = [f"{progress.share:.0%}"] if progress.share else []
     if progress.loss is not None:
         figures.append(f"loss {progress.loss:.3f}")

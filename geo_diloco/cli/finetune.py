@@ -1,0 +1,156 @@
+"""`geo-diloco finetune`: plan a run, serve it, and export its model."""
+
+from __future__ import annotations
+
+import itertools
+import os
+import re
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from geo_diloco.cli import options
+from geo_diloco.cli.group_run import Detach, result_lines, serving
+from geo_diloco.cli.init_advice import CommandOf, advised
+from geo_diloco.cli.monitor.notices import keep_talking
+from geo_diloco.cli.options import answer, flag_words, peer_config, request_words, say
+from geo_diloco.common.machine_settings import SETTINGS
+from geo_diloco.errors import ConfigError, DataError
+from geo_diloco.system import command_line, quote
+from geo_diloco.tools.planning.data_keys import source_path
+from geo_diloco.tools.planning.request import RunRequest
+
+if TYPE_CHECKING:
+    from geo_diloco.groups.runs.serving import ServedRun, ServingChoices
+    from geo_diloco.manifest import RunManifest
+
+_NOT_FLAGS = (
+    *("model", "data", "device", "lora", "private", "from_run"),
+    *("factory", "own_data", "script", "maximize", "minimize", "labels"),  # members run no script and lend no files
+)
+_REQUEST_FLAGS = [name for name in options.REQUEST_OPTIONS if name not in _NOT_FLAGS]
+_SETTINGS = [
+    *("device", "name", "threads", "volunteer", "max_memory", "max_up"),
+    *(name for name, each in SETTINGS.items() if each.group == "Memory and speed" and name != "parallel"),
+]
+_FOR_FOUNDER = {"name", "log_level", "resource_check", "max_up"}
+_ONLY_FOR_JOIN = {"run_dir": None, "data_dir": None, "relay": "", "announce": "", "parallel": "off"}
+"""Settings that the environment or a file may give, and that this machine's learner must not take."""
+
+
+def finetune(
+    model: Annotated[str, typer.Argument(help="Hub name or folder of a language model or LoRA adapter.")],
+    data: Annotated[
+        list[str], typer.Argument(help="Files, folders, globs or URLs of chats or text, or `example` to try it out.")
+    ],
+    group: Annotated[str | None, typer.Option(help="Also train on the members of this group.")] = None,
+    to: Annotated[Path | None, typer.Option(help="Folder for the model. [default: named after model and data]")] = None,
+    detach: Detach = False,
+    lora: Annotated[
+        bool | None, typer.Option("--lora/--no-lora", help="Train adapters, or all weights. [default: lora]")
+    ] = None,
+    verbose: Annotated[bool, typer.Option("--verbose", help="Also print the logs of the run.")] = False,
+    private: Annotated[bool, typer.Option("--private", help="Accepted as for `init`; the run always is.")] = False,
+    **flags: Any,
+) -> None:
+    """Fine-tune a model, save it, and say whether to keep it.
+
+    Without --group, this trains on this machine alone, and opens no port. After Ctrl-C or a crash, the same command
+    resumes. It also rejoins a run that a group has gone on with, or collects its model.
+    """
+    from geo_diloco.config import peer_config_from
+    from geo_diloco.groups.folder import GroupFolder
+    from geo_diloco.groups.runs.serving import ServingChoices
+    from geo_diloco.tools.planning.plan import check_request
+
+    request = RunRequest(model=model, data=data, **{name: flags.pop(name) for name in _REQUEST_FLAGS})
+    request = replace(request, lora=not request.from_scratch if lora is None else lora)
+    more_words = flag_words({"group": group, "to": to, "detach": detach or None} | flags)
+    config = peer_config(flags.pop("config"), log_level="info" if verbose else None, **flags)
+    _check_sources([source_path(each) for each in (*data, request.test_data) if each])
+    _check_target(to or _free_folder("model"))
+    choices = ServingChoices(
+        group=None if group is None else GroupFolder.existing(group),
+        founder=peer_config_from(config.model_dump(include=_FOR_FOUNDER, exclude_unset=True)),
+        learner=config.model_copy(update=_ONLY_FOR_JOIN),
+        detaches=detach,
+    )
+    check_request(request)
+    _run(request, choices, to, lambda other, is_repeated: finetune_command(other, more_words))
+
+
+options.add_flags(finetune, request=_REQUEST_FLAGS, settings=_SETTINGS)
+
+
+def finetune_command(request: RunRequest, more_words: list[str]) -> str:
+    words = ["geo-diloco", "finetune", str(request.model), *(request.data or ())]
+    words += [] if request.lora else ["--no-lora"]
+    return command_line([*words, *request_words(request, _REQUEST_FLAGS), *more_words])
+
+
+def _run(request: RunRequest, choices: ServingChoices, to: Path | None, command_of: CommandOf) -> None:
+    from geo_diloco.cli.run_view import RunView
+    from geo_diloco.groups.runs.pending import PendingRun
+    from geo_diloco.runtime.discovery.availability import require_dht
+
+    assert request.model and request.data
+    require_dht("a fine-tune's founder")
+    names = [_short_name(request.model), _short_name(Path(request.data[0]).stem)]
+    pending = PendingRun.of_finetune(request, choices.group and choices.group.name)
+    view = RunView()
+    with serving(pending, choices, view) as run:
+        _check_target(to)  # the command before this one may have taken it
+        if (earlier := pending.folder()) is not None:
+            say("resuming the unfinished run of this command")
+        source = earlier or _plan(request, run, command_of, has_group=choices.group is not None)
+        with view.showing():
+            status = run.serve(source, names[0], view.show)
+        if status is None:
+            return
+        from geo_diloco.groups.runs.result import export_result
+
+        to = to or _free_folder("-".join(names))
+        export_result(run.folder, to)
+        pending.end()
+    answer("\n".join([*result_lines(status), f"The model is saved. Try it with: geo-diloco chat {quote(str(to))}"]))
+
+
+def _plan(request: RunRequest, run: ServedRun, command_of: CommandOf, *, has_group: bool) -> RunManifest:
+    with keep_talking("loading the libraries"):
+        request = replace(request, device="cuda" if run.has_gpus() else "cpu", private=True)
+        from geo_diloco.cli.plan_text import finetune_lines
+    _, plan = advised(request, command_of)
+    assert plan.recipe is not None
+    say("\n".join([*finetune_lines(plan.recipe, has_group=has_group), ""]))
+    return plan.manifest()
+
+
+def _check_sources(sources: list[str]) -> None:
+    """Catch a mistyped path before the slow imports, and before a group's members get ready."""
+    for source in sources:
+        is_path = source != "stdlib" and not re.search(r"[*?\[:#]", source)
+        if is_path and not os.path.exists(os.path.expanduser(source)):
+            raise DataError(f"{source[:200]}: no such file or folder", remedy="check the path, or try `example`")
+
+
+def _check_target(to: Path | None) -> None:
+    """Refuse now what `export` would refuse after the training."""
+    if to is None:
+        return
+    if to.exists() and (not to.is_dir() or any(to.iterdir())):
+        raise ConfigError(f"--to {to}: already there and not an empty folder; name a new one, or leave it out")
+    nearest = next(path for path in (to, *to.absolute().parents) if path.exists())
+    if not (nearest.is_dir() and os.access(nearest, os.W_OK)):
+        raise ConfigError(f"--to {to}: {nearest} is no folder that you can write to; name another")
+
+
+def _short_name(source: str) -> str:
+    name = os.path.basename(os.path.abspath(source))
+    return re.sub(r"[^\w.-]+", "-", name).strip(".-")[:60] or "model"
+
+
+def _free_folder(name: str) -> Path:
+    names = itertools.chain([name], (f"{name}-{number}" for number in itertools.count(2)))
+    return next(Path(each) for each in names if not os.path.lexists(each))

@@ -1,1 +1,0 @@
-"""`geo-diloco finetune`."""

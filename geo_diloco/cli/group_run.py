@@ -1,0 +1,112 @@
+"""What `finetune`, and `start` and `extend` with a group, share: serving the run, and saying how it was left."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from geo_diloco.cli.options import answer, say
+from geo_diloco.common.machine_settings import flag_of
+from geo_diloco.errors import ConfigError
+from geo_diloco.system import quote, raise_on_signals
+
+if TYPE_CHECKING:
+    from geo_diloco.cli.run_view import RunView
+    from geo_diloco.config import PeerConfig
+    from geo_diloco.groups.runs.pending import PendingRun
+    from geo_diloco.groups.runs.serving import ServedRun, ServingChoices
+    from geo_diloco.manifest import RunManifest
+    from geo_diloco.runtime.wire.status import RunStatus
+
+Detach = Annotated[
+    bool, typer.Option("--detach", help="Hand the run to a trusted member and return. Repeat without it to collect.")
+]
+_GROUPS_ADDRESS = ("relay", "announce", "host", "port", "bootstraps")
+
+
+@contextmanager
+def serving(pending: PendingRun, choices: ServingChoices, view: RunView, resume: str = "") -> Iterator[ServedRun]:
+    """If the body ends before the run does, say what becomes of the run. `resume` is the command, if it is another."""
+    from geo_diloco.groups.runs.serving import RESUME, ServedRun
+
+    run = ServedRun(pending, choices, view.say)
+    try:
+        with run:
+            yield run
+    except (KeyboardInterrupt, SystemExit):
+        if run.successor is None and pending.folder() is not None:
+            say(f"stopped; resume with `{resume}`" if resume else f"stopped; {RESUME}", err=True)
+        raise
+    finally:
+        if run.successor is not None:
+            _say_handed_over(run.successor, resume, is_detached=choices.detaches)
+
+
+def _say_handed_over(member: str, resume: str, *, is_detached: bool) -> None:
+    from geo_diloco.common.observability import printable
+    from geo_diloco.groups.membership import KEPT_DAYS
+
+    again = f"run `{resume}`" if resume else f"repeat this command{' without --detach' * is_detached}"
+    say(
+        f"{printable(member)} goes on with the run, and keeps the model for {KEPT_DAYS} days. To follow the run or "
+        f"collect the model, {again}.",
+        err=not is_detached,
+    )
+
+
+def result_lines(status: RunStatus) -> list[str]:
+    from geo_diloco.common.observability import printable
+    from geo_diloco.monitoring.outlook import loss_trend, setback_lines
+    from geo_diloco.monitoring.report import report_lines, report_of
+
+    report = report_of(status)
+    lines = [loss_trend(status).text] if report is None else report_lines(report)
+    return ["", *map(printable, [*lines, *setback_lines(status.setbacks)]), ""]
+
+
+def serve_to_group(source: Path, group: str, settings: PeerConfig, *, detach: bool, is_extension: bool = False) -> None:
+    """Serve a manifest's new run, or the run in a folder, until it has finished. This machine does not train."""
+    from geo_diloco.cli.run_view import RunView
+    from geo_diloco.groups.folder import GroupFolder
+    from geo_diloco.groups.runs.pending import PendingRun
+    from geo_diloco.groups.runs.serving import ServingChoices
+    from geo_diloco.node.folder.rundir import export_command
+
+    choices = ServingChoices(group=GroupFolder.existing(group), founder=settings, detaches=detach)
+    manifest = _checked_manifest(source)
+    pending = PendingRun.of_start(source, group, settings.run_dir)
+    raise_on_signals()
+    view = RunView()
+    resume = f"geo-diloco start {quote(str(source))}" if is_extension else ""
+    with serving(pending, choices, view, resume) as run:
+        earlier = pending.folder()
+        if earlier is not None and source.is_file():
+            say("resuming the unfinished run of this command")
+        with view.showing():
+            status = run.serve(earlier or manifest, manifest.name, view.show)
+        if status is None:
+            return
+        pending.end()
+    command = export_command(run.folder, has_adapter=status.has_adapter)
+    answer("\n".join([*result_lines(status), f"The run is finished. Export the model with: {command}"]))
+
+
+def refuse_addresses(flags: dict[str, object]) -> None:
+    for name in (each for each in _GROUPS_ADDRESS if flags[each] not in (None, [], ())):
+        raise ConfigError(f"{flag_of(name)}: members find a group's run at the group's address; leave it out")
+
+
+def _checked_manifest(source: Path) -> RunManifest:
+    """A group's new runs are private."""
+    from geo_diloco.config import load_manifest
+    from geo_diloco.groups.consent import check_suits_group
+    from geo_diloco.node.folder.rundir import RunDir, read_manifest
+
+    manifest = read_manifest(RunDir(source)) if source.is_dir() else replace(load_manifest(source), admission="token")
+    check_suits_group(manifest)
+    return manifest

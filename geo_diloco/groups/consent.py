@@ -1,0 +1,52 @@
+"""The runs that a group can serve: those that need no code and no file of a member's."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
+
+from geo_diloco.errors import ConfigError, ConsentError
+from geo_diloco.manifest import RunManifest
+
+
+def check_suits_group(manifest: RunManifest) -> None:
+    """Refuse what members would, before a run is founded. The founder then serves the tokenizer by itself."""
+    try:
+        check_is_built_in(replace(manifest, data=replace(manifest.data, tokenizer="bytes")))
+    except (ConfigError, ConsentError) as error:
+        serve = "set serve = true for its local data, or " if isinstance(error, ConsentError) else ""
+        raise ConfigError(f"--group: {error.problem}", remedy=f"{serve}start it without --group") from error
+
+
+def check_is_built_in(manifest: RunManifest) -> None:
+    if manifest.script is not None or manifest.model.factory is not None:
+        raise ConfigError("this run needs a script, and a member runs no code but geo-diloco's")
+    if manifest.data.own is not None:
+        raise ConfigError("this run trains on each learner's own files, and a member lends none")
+    for key in _keys_with_local_paths(manifest):
+        raise ConsentError(f"this run does not serve what its {key} names, and a member lends none of its files")
+
+
+def _keys_with_local_paths(manifest: RunManifest) -> Iterator[str]:
+    """Yield the keys that would have a learner look for files on its own machine.
+
+    Only the founder reads `model.pretrained`, `model.lora.adapter`, `data.chat.template` and `data.test_source`.
+    """
+    from geo_diloco.training.data.sources import is_remote
+
+    data = manifest.data
+    for part in data.parts():
+        if not (part.serve or part.source == "stdlib" or is_remote(part.source)):
+            yield "data.mix" if data.mix else "data.source"
+    serves_tokenizer = any(asset.name.startswith("tokenizer/") for asset in manifest.assets)
+    if data.tokenizer != "bytes" and not serves_tokenizer:
+        yield "data.tokenizer"
+    if _names_backbone(manifest.model.config):
+        yield "model.config"
+
+
+def _names_backbone(config: object) -> bool:
+    """transformers reads the config of a vision model's `backbone` from the hub, or from a folder of that name."""
+    if not isinstance(config, Mapping):
+        return False
+    return isinstance(config.get("backbone"), str) or any(map(_names_backbone, config.values()))

@@ -1,0 +1,520 @@
+"""Serve a group's runs, one after another. Only each run's learners and standby, in other processes, import torch."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import socket
+import time
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack, closing, suppress
+from typing import Any
+
+from geo_diloco.config import PeerConfig
+from geo_diloco.config.hours import Hours
+from geo_diloco.config.peer import LIMIT_MIN
+from geo_diloco.errors import (
+    ConfigError,
+    ConsentError,
+    DataError,
+    DiskShortageError,
+    GeoDilocoError,
+    LayoutError,
+    ModelError,
+    RefusedError,
+    ResourceError,
+    RunDirError,
+    UserError,
+)
+from geo_diloco.groups.client import GroupClient, ask_standbys
+from geo_diloco.groups.membership import ABANDONED_S, MemberFolder, OngoingRun
+from geo_diloco.groups.process import JoinOrder, LearnerOutcome, PeerProcess
+from geo_diloco.groups.site import TorchrunNode, start_learners
+from geo_diloco.groups.standby import MemberStandby
+from geo_diloco.node.api.sidecar import learner_settings
+from geo_diloco.node.api.signals import StopSignals
+from geo_diloco.node.control.channel import MANUAL_PAUSE, MEMBER_ROLE, CommandServer, PeerState
+from geo_diloco.node.control.commands import send_command
+from geo_diloco.node.folder.rundir import RunDir, hold, is_held
+from geo_diloco.runtime.net.client import make_session
+from geo_diloco.runtime.wire.group import DETAIL_CHARACTERS_MAX, FORMAT, Announcement, GroupStage, MemberState
+from geo_diloco.runtime.wire.identity import Identity
+from geo_diloco.runtime.wire.status import RunStatus
+
+CHECK_IN_S = 0.5
+SEARCH_S = 2.0
+"""The time between check-ins while the owner is away."""
+ASK_STANDBYS_S = 5.0
+ABSENT_S = 120.0
+"""A learner gives back its memory if neither the owner nor a standby that needs it has answered for this long."""
+LINGER_S = 60.0
+"""How long a standby serves a finished run to the other members, if the owner does not ask for it."""
+ATTEMPTS = 3
+"""How often a learner may crash in one run, before the member skips it."""
+DISK_EVERY_S = 5.0
+TICK_S = 0.1
+_HAS_RUN = (GroupStage.GATHERING, GroupStage.TRAINING)
+_LIMITS = ("max_memory", "max_disk", "max_up", "max_down")
+_FINAL_FAILURES = (UserError, RefusedError, LayoutError)
+_TOLD_TO_OWNER: dict[type, str] = {
+    DiskShortageError: "it needs more disk space than this machine has free, or than its --max-disk allows",
+    ResourceError: "it needs more memory than this machine has free, or than its --max-memory allows",
+    ConsentError: "it names files that it does not serve, or a URL that is not public",
+    DataError: "its data, tokenizer or chat template can't be read on this machine",
+    ConfigError: "it needs a script or a member's own data, or does not suit this machine's flags",
+    ModelError: "its model can't be built or trained on this machine; compare the versions of transformers",
+    LayoutError: "its model has other tensors on this machine; compare the versions of transformers",
+    RunDirError: "this machine's folder for it is full, damaged or not writable",
+    RefusedError: "it refused this machine, or needs a newer release of geo-diloco on it",
+    GeoDilocoError: "its learner failed on this machine, or was killed for lack of memory",
+}
+"""All that the owner learns of a failure, by its type. An error's own message may quote what the learner has read."""
+
+
+class GroupMember:
+    """Follows announcements with one run at a time."""
+
+    def __init__(
+        self, membership: MemberFolder, config: PeerConfig, say: Callable[[str], None], node: TorchrunNode | None = None
+    ) -> None:
+        """With `node`, the ranks of its job are this member's learner."""
+        self._membership = membership
+        self._config = config.model_copy(update={"run_dir": None, "name": member_name(config)})
+        self._node = node
+        self._hours = Hours.parse(config.hours) if config.hours else None
+        self._say = say
+        self._said: dict[str, str] = {}
+        self._learner: PeerProcess | None = None
+        self._standby = MemberStandby(membership, self._config, say)
+        self._announced: Announcement | None = None
+        self._ongoing = membership.ongoing()
+        """Present if the run may go on without the owner."""
+        self._heard_at = time.monotonic()
+        self._owner_heard_at = -ABSENT_S
+        """When the owner last spoke of `_run`."""
+        self._disk_checked_at = -DISK_EVERY_S
+        self._kept = membership.kept_runs()
+        self._run = self._ongoing.announcement.run if self._ongoing else ""
+        self._kept_bytes = membership.kept_bytes(without=self._run)
+        self._crashes = 0
+        self._is_done = self._ongoing is not None and self._ongoing.has_seen_end
+        """Whether this member has finished or skipped `_run`."""
+        self._why_skipped = ""
+        self._why_stopping = ""
+        self.is_paused = False
+        self.is_leaving = False
+
+    @property
+    def is_busy(self) -> bool:
+        return self._learner is not None or self._standby.is_busy
+
+    @property
+    def run_without_owner(self) -> Announcement | None:
+        """The unfinished run about which the standbys must be asked, since the owner says nothing of it."""
+        is_away = time.monotonic() - self._owner_heard_at > ASK_STANDBYS_S
+        ongoing = self._ongoing
+        return ongoing.announcement if ongoing and is_away and not ongoing.has_seen_end else None
+
+    def report(self) -> dict[str, Any]:
+        """Return the fields of `CheckIn` that change."""
+        state, detail = self._state()
+        return {
+            "state": state,
+            "detail": detail[:DETAIL_CHARACTERS_MAX],
+            "run": self._run,
+            "has_seen_end": self._ongoing is not None and self._ongoing.has_seen_end,
+            "standby": self._standby.state,
+            "kept": self._kept,
+        }
+
+    def _state(self) -> tuple[MemberState, str]:
+        if self._learner is not None and self._learner.run:
+            return self._learner.state, ""
+        if why := self._why_resting():
+            return MemberState.RESTING, why
+        return MemberState.SKIPPED if self._why_skipped else MemberState.IDLE, self._why_skipped
+
+    # ---- news
+
+    def hear(self, announcement: Announcement) -> None:
+        if announcement.awaited != self._membership.awaited:
+            self._membership.awaited = announcement.awaited
+            self._disk_checked_at = -DISK_EVERY_S
+        ongoing = self._ongoing
+        is_silent_on_run = not announcement.run or announcement.stage == GroupStage.CLOSED
+        if ongoing is not None and announcement.ongoing == ongoing.announcement.run and is_silent_on_run:
+            if not announcement.is_trusted:
+                self._remember(ongoing.announcement.model_copy(update={"is_trusted": False, "standby_invite": ""}))
+            return
+        was_over = self._announced is None or self._announced.stage not in _HAS_RUN
+        if was_over and announcement.stage in _HAS_RUN and announcement.run == self._run and ongoing is None:
+            self._try_again()  # the owner has resumed or extended it
+        self._announced = announcement
+        self._heard_at = self._owner_heard_at = time.monotonic()
+        outlives_owner = announcement.run and announcement.ongoing == announcement.run
+        if outlives_owner and announcement.invite:
+            self._remember(announcement)
+        elif not outlives_owner:
+            self._set_ongoing(None)
+
+    def hear_standbys(self, statuses: Sequence[RunStatus]) -> None:
+        announced = self.run_without_owner
+        if announced is None:
+            return
+        if any(each.finished for each in statuses) and self._learner is None:
+            self._finish()
+        elif any(each.role == "syncer" or self._is_elector_of(each) for each in statuses):
+            self._announced = announced
+            self._heard_at = time.monotonic()
+            self.tell(f"{announced.title}: the run goes on without its owner's machine", topic="owner")
+
+    def _is_elector_of(self, status: RunStatus) -> bool:
+        key = RunDir(self._membership.run_folder(self._run)).identity_key
+        with suppress(RunDirError):
+            if key.exists() and status.election is not None:
+                return Identity.load_or_create(key).peer_id in status.election.roster
+        return False
+
+    def _remember(self, announcement: Announcement) -> None:
+        """Without the owner, nobody would tell learners to begin."""
+        lasting = announcement.model_copy(update={"nonce": "0" * 32, "stage": GroupStage.TRAINING})
+        earlier = self._ongoing
+        has_seen_end = earlier is not None and earlier.announcement.run == lasting.run and earlier.has_seen_end
+        self._set_ongoing(OngoingRun(announcement=lasting, has_seen_end=has_seen_end))
+
+    def _set_ongoing(self, ongoing: OngoingRun | None) -> None:
+        if ongoing != self._ongoing:
+            self._ongoing = ongoing
+            self._membership.save_ongoing(ongoing)
+
+    # ---- actions
+
+    def act(self) -> None:
+        """Bring the processes and the folder in line with the last announcement. Call it often."""
+        silent_s = time.monotonic() - self._heard_at
+        if silent_s > ABSENT_S:
+            self._announced = None
+        if silent_s > ABANDONED_S:
+            self._set_ongoing(None)
+        if self._learner is not None and (outcome := self._learner.poll()) is not None:
+            learner = self._learner
+            self._learner = None
+            self._take_outcome(learner, outcome)
+        self._standby.poll()
+        announced = self._announced
+        if announced is not None and announced.run not in ("", self._run):
+            self._turn_to(announced)
+        else:
+            self._steer_learner(announced)
+            self._steer_standby()
+        self._look_after_disk()
+
+    def close(self) -> None:
+        try:
+            if self._learner is not None:
+                self._learner.close()
+        finally:
+            self._standby.close()
+
+    def _turn_to(self, announced: Announcement) -> None:
+        if self._learner is not None and self._learner.run:
+            self._stop_learner("the owner has opened another run")
+        elif self._standby.run:
+            self._standby.leave()
+        else:
+            self._run = announced.run
+            self._try_again()
+            self._membership.remove_runs(keep=announced.run)
+            self._kept_bytes = self._membership.kept_bytes(without=announced.run)
+            self._disk_checked_at = -DISK_EVERY_S
+            if announced.needs_format > FORMAT:
+                self._skip("it needs a newer release of geo-diloco on this machine")
+
+    def _try_again(self) -> None:
+        self._crashes = 0
+        self._is_done = False
+        self._why_skipped = ""
+        self._standby.forget_failures()
+
+    def _why_resting(self) -> str:
+        if self.is_paused:
+            return "paused by its user"
+        is_outside_hours = self._hours is not None and time.time() not in self._hours
+        return f"trains only at {self._config.hours}" if is_outside_hours else ""
+
+    def _why_no_learner(self, announced: Announcement | None) -> str:
+        if self.is_leaving:
+            return "this member is leaving"
+        if why := self._why_resting():
+            return why
+        if announced is None:
+            return f"nobody of the run has answered for {ABSENT_S:.0f} s, so check this machine's connection"
+        if announced.stage == GroupStage.PREPARING:
+            return "" if self._learner is not None or not self._crashes else "its learner has failed"
+        return "" if announced.stage in _HAS_RUN and not self._is_done else "the owner has stopped the run"
+
+    def _stop_learner(self, why: str) -> None:
+        if self._learner is not None and not self._learner.is_leaving:
+            self._why_stopping = why
+            self._learner.leave()
+
+    def _steer_learner(self, announced: Announcement | None) -> None:
+        if why := self._why_no_learner(announced):
+            self._stop_learner(why)
+            return
+        assert announced is not None
+        config = self._learner_config(announced)
+        if self._learner is None:
+            self._learner = start_learners(config, self._say, self._node)
+        learner = self._learner
+        if learner.config != config:
+            self._stop_learner("its share of this machine's limits has changed")
+        if announced.stage not in _HAS_RUN or learner.is_leaving:
+            return
+        folder = self._membership.run_folder(self._run)
+        if not learner.run and not is_held(folder):  # the learner of a member that was killed may still be leaving
+            settings = {"contacts": announced.standbys, "max_disk": self._within_disk(config).max_disk or None}
+            order = JoinOrder(invite=announced.invite, run_dir=folder, keeps_bases=True, settings=settings)
+            learner.join(self._run, order)
+            self.tell(f"{announced.title}: loading")
+        if announced.stage == GroupStage.TRAINING:
+            learner.begin()
+        if learner.state == MemberState.TRAINING:
+            self.tell(f"{announced.title}: training")
+
+    def _learner_config(self, announced: Announcement) -> PeerConfig:
+        """A learner opens no port. It may vote, since the roster has at most one seat for each machine."""
+        config = self._config
+        shares = learner_settings(config) if self._standby.can_serve(announced) else config
+        limits = {name: getattr(shares, name) for name in _LIMITS if getattr(config, name)}
+        return config.model_copy(update=limits | {"relay": "", "announce": ""})
+
+    def _within_disk(self, config: PeerConfig) -> PeerConfig:
+        """Results that wait for the owner count towards the limit."""
+        if not config.max_disk:
+            return config
+        share = config.max_disk / self._config.max_disk
+        return config.model_copy(update={"max_disk": max(LIMIT_MIN, round(config.max_disk - share * self._kept_bytes))})
+
+    def _steer_standby(self) -> None:
+        announced = self._ongoing.announcement if self.run_without_owner and self._ongoing else self._announced
+        standby = self._standby
+        if announced is None or self.is_leaving or self._why_resting() or not self._wants_standby(announced):
+            if self._learner is None or not self._learner.is_leaving:  # it may need the standby for its last work
+                standby.leave()
+            return
+        is_downloading = self._learner is not None and not self._learner.is_ready and self._run not in self._kept
+        if announced.standby_invite and not is_downloading:  # the standby then links to the learner's files
+            standby.serve(announced, self._within_disk(self._config))
+        else:
+            standby.prepare()
+
+    def _wants_standby(self, announced: Announcement) -> bool:
+        if not self._standby.can_serve(announced):
+            return False
+        if announced.stage == GroupStage.FINISHED:
+            return bool(announced.standby_invite) and self._membership.is_awaited(self._run)
+        is_owner_away = time.monotonic() - self._owner_heard_at > ASK_STANDBYS_S
+        if self._kept.get(self._run) and is_owner_away:
+            return self._standby.is_busy and time.monotonic() - self._standby.completed_at < LINGER_S
+        return announced.stage in (GroupStage.PREPARING, *_HAS_RUN)
+
+    def _take_outcome(self, learner: PeerProcess, outcome: LearnerOutcome) -> None:
+        has_ended = self._announced is not None and self._announced.stage == GroupStage.FINISHED
+        if not learner.run:
+            self._crashes += outcome.failure is not None
+        elif outcome.is_finished or has_ended:
+            self._finish()
+            self.tell(f"finished, with {outcome.tokens:,} tokens from this machine; waiting for the next run")
+        elif learner.is_leaving:
+            self.tell(f"stopped training: {self._why_stopping}")
+        elif outcome.failure is None:
+            self._skip("its learner was told to leave")
+        else:
+            self._take_failure(outcome.failure)
+
+    def _finish(self) -> None:
+        self._is_done = True
+        if self._ongoing is not None:
+            self._set_ongoing(self._ongoing.model_copy(update={"has_seen_end": True}))
+        self._remove_files()
+
+    def _take_failure(self, failure: GeoDilocoError) -> None:
+        self._crashes += 1
+        if isinstance(failure, _FINAL_FAILURES) or self._crashes >= ATTEMPTS:
+            self._skip(_reason_for_owner(failure), in_full=f"{failure} ({failure.code})")
+        else:
+            self.tell(f"{failure}; trying again")
+
+    def _skip(self, why: str, *, in_full: str = "") -> None:
+        """The owner is told `why`. `in_full` stays on this machine."""
+        self._is_done = True
+        self._why_skipped = why
+        self._remove_files()
+        self.tell(f"skipping this run: {in_full or why}")
+
+    def _remove_files(self) -> None:
+        self._membership.remove_runs(keep=self._standby.run)
+
+    def _look_after_disk(self) -> None:
+        announced = self._announced
+        if announced is not None and announced.stage == GroupStage.FINISHED and not self.is_busy:
+            self._remove_files()
+        is_due = time.monotonic() - self._disk_checked_at >= DISK_EVERY_S
+        if is_due:
+            self._disk_checked_at = time.monotonic()
+            self._make_room(announced)
+        if is_due or self._standby.run:
+            self._kept = self._membership.kept_runs()
+
+    def _make_room(self, announced: Announcement | None) -> None:
+        is_learning = self._learner is not None and bool(self._learner.run)
+        self._membership.remove_old_runs(keep=self._run if is_learning or self._standby.run else "")
+        is_in_run = announced is not None and announced.stage in _HAS_RUN and not self._is_done
+        with suppress(OSError):
+            self._membership.limit_disk(self._config.max_disk, announced.bases if announced and is_in_run else {})
+
+    def tell(self, text: str, *, topic: str = "run") -> None:
+        """Print a line, unless it was the last on its topic."""
+        if text != self._said.get(topic):
+            self._said[topic] = text
+            self._say(text)
+
+
+def _reason_for_owner(failure: GeoDilocoError) -> str:
+    kind = next(each for each in type(failure).__mro__ if each in _TOLD_TO_OWNER)
+    return f"{_TOLD_TO_OWNER[kind]} ({failure.code})"
+
+
+def member_name(config: PeerConfig) -> str:
+    return config.name or socket.gethostname()[:64]
+
+
+def serve_group(
+    membership: MemberFolder,
+    config: PeerConfig,
+    say: Callable[[str], None],
+    *,
+    at_login: bool,
+    node: TorchrunNode | None = None,
+) -> None:
+    """Be a member until a signal or `geo-diloco leave` arrives. Raises RefusedError if the owner has removed it."""
+    if is_held(membership.root):
+        remedy = "stop it with `geo-diloco leave`, or give a second member its own --run-dir"
+        raise RunDirError(f"this machine already serves {membership.invite.name}, in {membership.root}", remedy=remedy)
+    member = GroupMember(membership, config, say, node)
+    with ExitStack() as stack:
+        commands = stack.enter_context(ExitStack())  # `geo-diloco leave` returns when this closes
+        folder = hold(membership.root)
+        stack.callback(folder.release)
+        membership.enter()
+        device, has_gpu = _describe_device(config, say)
+        if node is not None:
+            device = f"{node.world_size} x {device}"
+            stack.callback(node.tell_others, do="stop")
+        stack.enter_context(StopSignals(lambda name: setattr(member, "is_leaving", True)))
+        with suppress(OSError, ConfigError):
+            server = CommandServer(membership.invite.group, lambda request: _obey(member, membership, request))
+            commands.enter_context(closing(server))
+            folder.record_socket(server.path)
+        stack.enter_context(closing(member))
+        if at_login:
+            entry = membership.start_at_login(config)
+            say(f"this member now starts at every login, until `geo-diloco group leave`; see {entry}")
+        name = member_name(config)
+        say(f"{name} ({device}) is waiting for runs of {membership.invite.name}; leave it running, or press Ctrl-C")
+        description = {"name": name, "device": device[:100], "has_gpu": has_gpu, "has_address": config.can_serve}
+        is_member = asyncio.run(_follow(member, membership, **description))
+        if not is_member:
+            membership.end()
+            raise RefusedError(
+                f"{membership.invite.name} does not admit this machine: it was removed, its invite was replaced when "
+                "another member was, or the group is full",
+                remedy="ask the owner for the current invite",
+            )
+
+
+def _describe_device(config: PeerConfig, say: Callable[[str], None]) -> tuple[str, bool]:
+    with closing(PeerProcess(config, say, role="describe")) as process:
+        outcome = process.wait()
+    if process.device is None:
+        raise outcome.failure or GeoDilocoError("the check of this machine's device was stopped")
+    return process.device
+
+
+async def _follow(member: GroupMember, membership: MemberFolder, **description: Any) -> bool:
+    """Return once the member has left, or False once the owner has refused it."""
+    is_member = True
+
+    async def keep_asking(client: GroupClient) -> None:
+        nonlocal is_member
+        while True:
+            was_cut_off = bool(client.obstacle)
+            answer = await client.check_in(**member.report())
+            if bool(client.obstacle) != was_cut_off:
+                member.tell("connected again" if was_cut_off else f"{client.obstacle}; trying again", topic="link")
+            if answer is not None and answer.stage == GroupStage.REFUSED:
+                is_member = False
+                member.is_leaving = True
+                return
+            if answer is not None:
+                member.hear(answer)
+            await asyncio.sleep(SEARCH_S if answer is None else CHECK_IN_S)
+
+    async def keep_asking_standbys() -> None:
+        while True:
+            announced = member.run_without_owner
+            if announced is not None:
+                member.hear_standbys(await ask_standbys(announced))
+            await asyncio.sleep(ASK_STANDBYS_S if announced else SEARCH_S)
+
+    async with make_session() as session:
+        client = GroupClient(membership, session, **description)
+        tasks = [asyncio.create_task(keep_asking(client)), asyncio.create_task(keep_asking_standbys())]
+        try:
+            while member.is_busy or not member.is_leaving:
+                for each in filter(asyncio.Task.done, tasks):
+                    each.result()
+                member.act()
+                await asyncio.sleep(TICK_S)
+        finally:
+            for each in tasks:
+                each.cancel()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(1.0):
+                await client.check_in(state=MemberState.OFFLINE)
+    return is_member
+
+
+def _obey(member: GroupMember, membership: MemberFolder, request: str) -> PeerState:
+    if request in ("pause", "resume"):
+        member.is_paused = request == "pause"
+    elif request == "leave":
+        member.is_leaving = True
+    report = member.report()
+    paused = "pausing" if member.is_busy else "paused"
+    return PeerState(
+        run=report["run"],
+        run_dir=str(membership.root.resolve()),
+        pid=os.getpid(),
+        role=MEMBER_ROLE,
+        state="leaving" if member.is_leaving else paused if member.is_paused else report["state"],
+        pause_reasons=[MANUAL_PAUSE] * member.is_paused,
+    )
+
+
+def leave_group(membership: MemberFolder) -> None:
+    """Stop the member, tell the owner if it answers, and delete the key, without which no run admits this machine."""
+
+    async def take_leave() -> None:
+        async with make_session() as session:
+            await GroupClient(membership, session, name="").check_in(state=MemberState.LEFT)
+
+    if is_held(membership.root):
+        send_command("leave", str(membership.root), wait_s=600.0)
+    folder = hold(membership.root)
+    try:
+        asyncio.run(take_leave())
+        membership.end()
+    finally:
+        folder.release()

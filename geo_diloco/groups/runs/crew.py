@@ -1,0 +1,243 @@
+"""The machines of a run: this one's learner, and a group's members."""
+
+from __future__ import annotations
+
+import re
+import secrets
+import time
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from pathlib import Path
+
+from geo_diloco.config import PeerConfig
+from geo_diloco.errors import ConfigError, SlowError
+from geo_diloco.groups.folder import GroupRecord, MemberRecord, MemberSighting
+from geo_diloco.groups.host import GroupHost
+from geo_diloco.groups.member import member_name
+from geo_diloco.groups.process import JoinOrder, LearnerOutcome
+from geo_diloco.groups.runs.progress import MachineProgress
+from geo_diloco.groups.site import GpuLearners
+from geo_diloco.manifest import RunManifest
+from geo_diloco.node.folder.credentials import LEARNER_INVITE_NAME
+from geo_diloco.node.folder.rundir import is_held
+from geo_diloco.protocol.access import AccessRole
+from geo_diloco.runtime.wire.group import BASES_MAX, GroupStage, MemberState, StandbyState
+from geo_diloco.runtime.wire.invite import Invite
+from geo_diloco.runtime.wire.status import LearnerInfo, RunStatus
+from geo_diloco.runtime.wire.urls import is_address
+
+LEARNER_FOLDER = "peer-1"
+"""Inside the founder's folder, where `join` would put it too."""
+CREDIT_EVERY_S = 10.0
+_INVITE_PREFIXES: dict[AccessRole, str] = {"learner": "member-", "standby": "standby-"}
+_KEY_CHARACTERS = 32
+_INVITE_NAME = re.compile(rf"({'|'.join(_INVITE_PREFIXES.values())})[0-9a-f]{{{_KEY_CHARACTERS}}}-[0-9a-f]{{8}}")
+
+
+def direct_invite(text: str) -> str:
+    """Leave out the bootstraps, so that the learner dials the founder at once."""
+    return replace(Invite.parse(text), bootstraps=(), bootstrap_urls=()).to_string()
+
+
+class OwnLearner:
+    """This machine's learner. It loads its libraries while the run is being prepared."""
+
+    def __init__(self, config: PeerConfig, on_output: Callable[[str], None]) -> None:
+        self.outcome: LearnerOutcome | None = None
+        self.why_idle = ""
+        """Why it has not been asked to join."""
+        self._name = member_name(config)
+        self._device = ""
+        self._process = GpuLearners(config.model_copy(update={"elector": False}), on_output)
+
+    @property
+    def state(self) -> MemberState:
+        if self.outcome is not None:
+            return MemberState.SKIPPED if self.outcome.failure else MemberState.IDLE
+        return MemberState.RESTING if self.why_idle else self._process.state
+
+    def follow(self, run: str, invite: str, founder_folder: Path) -> None:
+        process = self._process
+        folder = founder_folder / LEARNER_FOLDER
+        self.outcome = self.outcome or process.poll()
+        if not (process.run or self.why_idle or is_held(folder)):  # that of a killed command may still be leaving
+            process.join(run, JoinOrder(invite=direct_invite(invite), run_dir=folder))
+
+    def begin(self) -> None:
+        self._process.begin()
+
+    def progress(self, status: RunStatus) -> MachineProgress:
+        peers = {each.peer for each in status.access.peers if each.name == LEARNER_INVITE_NAME} if status.access else ()
+        prefix = f"{self._name} ("
+        own = [each for each in status.learners if each.peer in peers and each.host.startswith(prefix)]
+        failure = self.outcome and self.outcome.failure
+        if own:
+            device = own[0].host.removeprefix(prefix).rpartition(")")[0]
+            self._device = f"{count} x {device}" if (count := sum(each.connected for each in own)) > 1 else device
+        row = MachineProgress(
+            name=f"{self._name} (this machine)",
+            device=self._device,
+            state=self.state,
+            detail=str(failure) if failure else self.why_idle,
+            is_here=True,
+            tokens_per_s=sum(each.tokens_per_s for each in own),
+        )
+        return _with_rest(row, own, status)
+
+    def leave(self) -> None:
+        self._process.leave()
+
+    def close(self) -> None:
+        self._process.close()
+
+
+class GroupCrew:
+    """Gives each member its own invites to one run, revokes them with its rights, and records what it contributes."""
+
+    def __init__(self, host: GroupHost, run_dir: Path, manifest: RunManifest, title: str) -> None:
+        from geo_diloco.training.models.base_weights import base_assets
+
+        self._host = host
+        self._run_dir = run_dir
+        self.run = manifest.run_id()
+        self.members = host.members()
+        self._credited_at = time.monotonic()
+        self.is_shared = self.run in host.folder.read().awaited
+        """Whether a member has stood by for the run since the owner last had all of it."""
+        revoke_lost_rights(run_dir, host.folder.read())
+        bases = {asset.digest: asset.size for asset in base_assets(manifest)[:BASES_MAX]}
+        stage = GroupStage.FINISHED if self.has_result else GroupStage.GATHERING
+        host.announce(stage=stage, run=self.run, title=title, bases=bases)
+
+    @property
+    def has_result(self) -> bool:
+        """Whether a member holds the end of a run that finished while the owner was away."""
+        return self.is_shared and any(seen.kept.get(self.run) for _, seen in self.trusted())
+
+    def trusted(self) -> list[tuple[MemberRecord, MemberSighting]]:
+        return [(member, seen) for member, seen in self.members.values() if member.is_trusted]
+
+    def why_no_standby(self, member: MemberRecord, seen: MemberSighting) -> str:
+        """Say why a trusted member can't take over, as far as it has reported that."""
+        if not seen.is_online:
+            return "is offline"
+        if seen.state == MemberState.RESTING:
+            return f"is resting ({seen.detail})"
+        if seen.standby == StandbyState.UNABLE:
+            return "needs geo-diloco 0.13.0 or newer, on Linux or macOS"
+        if not (seen.has_address or self._host.has_relay):
+            return "must join with --announce or --relay, since this group has no relay"
+        return "could not stand by, and its terminal says why" if seen.standby == StandbyState.FAILED else ""
+
+    def update(self, status: RunStatus) -> None:
+        """`status` is the syncer's, if there is one."""
+        before = _rights(self.members)
+        self.members = self._host.members()
+        if before - _rights(self.members):
+            revoke_lost_rights(self._run_dir, self._host.folder.read())
+        notice = self._host.notice
+        online = [key for key, (_, seen) in self.members.items() if seen.is_online]
+        trusted = [key for key in online if self.members[key][0].is_trusted]
+        able = [key for key in trusted if not self.why_no_standby(*self.members[key])]
+        standby_invites = self._invites("standby", notice.standby_invites, able)
+        self._note_peers(status, is_shared=bool(standby_invites) and not status.finished)
+        self._host.announce(invites=self._invites("learner", notice.invites, online), standby_invites=standby_invites)
+        if time.monotonic() - self._credited_at >= CREDIT_EVERY_S:
+            self.credit(status)
+
+    def states(self) -> list[str]:
+        return [self._state(seen) for _, seen in self.members.values()]
+
+    def progress(self, status: RunStatus) -> list[MachineProgress]:
+        rows = []
+        for member, seen in self.members.values():
+            state = self._state(seen)
+            own = [each for each in status.learners if each.peer in member.peers]
+            is_paused = state == MemberState.TRAINING and any(each.state == "paused" for each in own if each.connected)
+            is_syncer = status.role == "syncer" and status.peer in member.peers
+            row = MachineProgress(
+                name=f"{member.name} (the syncer)" if is_syncer else member.name,
+                device=member.device,
+                state="paused" if is_paused else state,
+                detail=seen.detail if state == seen.state else "",
+                tokens_per_s=sum(each.tokens_per_s for each in own),
+            )
+            rows.append(_with_rest(row, own, status))
+        return rows
+
+    def credit(self, status: RunStatus) -> None:
+        self._credited_at = time.monotonic()
+        merged = {each.peer: each.tokens_merged for each in status.learners if each.tokens_merged}
+        merged |= {each.peer: each.tokens_merged for each in status.contributors if each.tokens_merged}
+        with self._host.folder.editing() as record:
+            for member in record.members.values():
+                if own := {peer: tokens for peer, tokens in merged.items() if peer in member.peers}:
+                    member.credit(self.run, own)
+
+    def member_of(self, peer: str) -> tuple[MemberRecord, MemberSighting] | None:
+        return next((each for each in self.members.values() if peer in each[0].peers), None)
+
+    def _invites(self, role: AccessRole, issued: Mapping[str, str], keys: list[str]) -> dict[str, str]:
+        from geo_diloco.tools.admin.access.invites import create_invite
+
+        rights = _rights(self.members)
+        invites = {key: text for key, text in issued.items() if _invite_stem(role, key) in rights}
+        for key in (each for each in keys if each not in invites):
+            name = f"{_invite_stem(role, key)}-{secrets.token_hex(4)}"
+            invites[key] = direct_invite(create_invite(self._run_dir, role=role, name=name)["invite"])
+        return invites
+
+    def _note_peers(self, status: RunStatus, *, is_shared: bool) -> None:
+        """Store what the owner must know on its return: whose the peers are, and who may hold the run."""
+        stems = {each.peer: each.name.rpartition("-")[0] for each in status.access.peers} if status.access else {}
+        servers = [*(status.election.standbys or ()), status.election.seat] if status.election else []
+        addresses = {stems.get(each.peer): each.address for each in servers if is_address(each.address)}
+        with self._host.folder.editing() as record:
+            if is_shared:
+                record.share(self.run)
+                self.is_shared = True
+            for key, member in record.members.items():
+                own = [_invite_stem(role, key) for role in _INVITE_PREFIXES]
+                for peer in (peer for peer, stem in stems.items() if stem in own):
+                    member.add_peer(peer)
+                member.standby_address = addresses.get(_invite_stem("standby", key), member.standby_address)
+
+    def _state(self, seen: MemberSighting) -> str:
+        """A member that has not heard of this run yet is about to load it."""
+        if not seen.is_online:
+            return MemberState.OFFLINE
+        has_heard = seen.run == self.run or seen.state == MemberState.RESTING
+        is_waiting = seen.state == MemberState.IDLE and self._host.notice.stage == GroupStage.GATHERING
+        return seen.state if has_heard and not is_waiting else MemberState.LOADING
+
+
+def revoke_lost_rights(run_dir: Path, record: GroupRecord) -> None:
+    """Revoke the invites of those who are no longer members, or no longer trusted. Raises UserError."""
+    from geo_diloco.tools.admin.access.invites import access
+    from geo_diloco.tools.admin.access.revocation import revoke
+
+    rights = _rights({key: (member, MemberSighting()) for key, member in record.members.items()})
+    names = [each["name"] for each in access(run_dir)["invites"] if each["state"] == "valid"]
+    for name in (each for each in names if _INVITE_NAME.fullmatch(each) and each.rpartition("-")[0] not in rights):
+        try:
+            revoke(run_dir, name)
+        except (ConfigError, SlowError):  # the run depends on that member, and must now wait for its owner
+            revoke(run_dir, name, force=True)
+
+
+def _rights(members: Mapping[str, tuple[MemberRecord, MemberSighting]]) -> set[str]:
+    """Return the beginnings of the names of the invites that members may have."""
+    standbys = {_invite_stem("standby", key) for key, (member, _) in members.items() if member.is_trusted}
+    return standbys | {_invite_stem("learner", key) for key in members}
+
+
+def _invite_stem(role: AccessRole, member: str) -> str:
+    return _INVITE_PREFIXES[role] + member[:_KEY_CHARACTERS]
+
+
+def _with_rest(row: MachineProgress, own: list[LearnerInfo], status: RunStatus) -> MachineProgress:
+    """Show a machine whose learner the plan lets rest."""
+    resting = status.plan.resting if status.plan else []
+    if not any(each.connected and each.peer in resting for each in own):
+        return row
+    return replace(row, state=MemberState.RESTING, detail="it would not bring the end nearer", tokens_per_s=0.0)

@@ -1,0 +1,331 @@
+"""Found or resume a run, and see it through with this machine's learner, a group's members, or both."""
+
+from __future__ import annotations
+
+import sys
+import time
+from collections.abc import Callable
+from contextlib import ExitStack, closing, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Self
+
+from geo_diloco.common.machine_settings import NO_HOST
+from geo_diloco.common.observability import EventLog
+from geo_diloco.config import PeerConfig, peer_config_from
+from geo_diloco.errors import ConfigError, GeoDilocoError, UserError
+from geo_diloco.groups.folder import GroupFolder, taking_turns
+from geo_diloco.groups.host import GroupHost
+from geo_diloco.groups.runs.crew import GroupCrew, OwnLearner
+from geo_diloco.groups.runs.pending import PendingRun, record_group
+from geo_diloco.groups.runs.progress import MachineProgress, RunProgress, training_progress
+from geo_diloco.groups.runs.succession import Succession, adopt_report
+from geo_diloco.manifest import RunManifest
+from geo_diloco.node.folder.rundir import RunDir, read_manifest
+from geo_diloco.runtime.wire.group import GroupStage, MemberState
+from geo_diloco.runtime.wire.status import RunStatus
+from geo_diloco.training.lifecycle.imports import lasting_imports
+
+if TYPE_CHECKING:
+    from geo_diloco.node.api.founder import Founder
+
+GATHER_S = 60.0
+"""How long the first machine that is ready waits for those that are still loading."""
+HAND_IN_S = 15.0
+"""How long an interrupted run waits for the members' last work, and then again for their standbys."""
+FAREWELL_S = 2.0
+POLL_S = 0.25
+RESUME = "run the same command to resume"
+_AT_WORK = {MemberState.LOADING, MemberState.READY, MemberState.TRAINING}
+
+
+@dataclass(frozen=True, kw_only=True)
+class ServingChoices:
+    group: GroupFolder | None
+    founder: PeerConfig
+    """The group's address replaces the one in these settings."""
+    learner: PeerConfig | None = None
+    """None if this machine does not train."""
+    detaches: bool = False
+    """Whether to hand the run over to a member as soon as it trains."""
+
+
+class ServedRun:
+    """A context manager. Entering waits for this command's turn, and tells a group's members to get ready.
+
+    A KeyboardInterrupt stops the run for everybody. After any other exception, a member that stands by goes on with it.
+    """
+
+    def __init__(self, pending: PendingRun, choices: ServingChoices, say: Callable[[str], None]) -> None:
+        self.successor: str | None = None
+        """The name of the member that goes on with the run, once this machine has left it."""
+        self._pending = pending
+        self._choices = choices
+        self._say = say
+        self._stack = ExitStack()
+        self._host: GroupHost | None = None
+        self._own: OwnLearner | None = None
+        self._crew: GroupCrew | None = None
+        self._succession: Succession | None = None
+        self._first_ready_at: float | None = None
+        self._may_begin = False
+        self._run = ""
+        self._has_said_waiting = False
+
+    def __enter__(self) -> Self:
+        choices = self._choices
+        if choices.detaches:
+            _check_can_detach(choices.group)
+        with ExitStack() as stack:
+            stack.enter_context(taking_turns(self._pending.lock, self._say_waiting))
+            if (folder := self._pending.folder()) is not None:
+                self._run = read_manifest(RunDir(folder)).run_id()
+            if choices.group is not None:
+                stack.enter_context(taking_turns(choices.group.turn, self._say_waiting))
+                self._host = GroupHost(choices.group, GroupStage.PREPARING, lambda text: self._say(f"warning: {text}"))
+                stack.enter_context(self._host.serving())
+                stack.push(lambda kind, *_: self._dismiss_members(is_stopped=kind is KeyboardInterrupt))
+                self._wait_for_other_run(self._host)
+            if choices.learner is not None and not choices.detaches:
+                self._own = stack.enter_context(closing(OwnLearner(choices.learner, self._say)))
+            self._stack = stack.pop_all()
+        return self
+
+    def __exit__(self, *exception: Any) -> None:
+        self._stack.__exit__(*exception)
+
+    def has_gpus(self) -> bool:
+        """Return whether this machine's learner or a member that is online has one."""
+        return self._has_own_gpu() or self._has_member_gpu()
+
+    def serve(self, source: RunManifest | Path, title: str, show: Callable[[RunProgress], None]) -> RunStatus | None:
+        """Serve the run until it has finished, and return its last status. Return None once it is handed over."""
+        with lasting_imports():
+            from geo_diloco.node.api.founder import Founder
+
+        show(RunProgress(phase="loading the model"))
+        with ExitStack() as stack:
+            founder = stack.enter_context(Founder(source, self._founder_config(), quiet=False))
+            self._open(founder, title, stack)
+            try:
+                while not founder.is_finished:
+                    show(self._follow(founder))
+                    if self._choices.detaches and self._hand_over(founder):
+                        return None
+                    founder.wait_finished(POLL_S)
+                own, syncers = self._see_end(founder, show)
+            except KeyboardInterrupt:
+                self._stop_everybody(founder)
+                raise
+            except BaseException:
+                self._withdraw(founder)
+                raise
+        if syncers.peer != own.peer:
+            own = adopt_report(RunDir(self.folder), own, syncers, EventLog(level="warning", stream=sys.stderr))
+        self._settle(has_everything=True)
+        return own
+
+    # ---- beginning
+
+    def _say_waiting(self) -> None:
+        if not self._has_said_waiting:
+            self._has_said_waiting = True
+            self._say("waiting for an earlier run to end; to stop that one, press Ctrl-C in its own command")
+
+    def _wait_for_other_run(self, host: GroupHost) -> None:
+        """Members may still train a run that was handed over to them. Its result then waits for its own command."""
+        other = host.folder.read().ongoing
+        if other in ("", self._run):
+            return
+        host.wait_roll_call()
+        while any(seen.stands_by(other) and not seen.kept.get(other) for _, seen in host.members().values()):
+            self._say_waiting()
+            time.sleep(POLL_S)
+        with host.folder.editing() as record:
+            record.settle(other, has_everything=False)
+
+    def _founder_config(self) -> PeerConfig:
+        settings = self._choices.founder.model_dump(exclude_unset=True)
+        settings |= self._host.founder_settings() if self._host else {"host": NO_HOST}
+        if self._host is not None and self._run in (record := self._host.folder.read()).awaited:
+            settings["contacts"] = tuple(record.standby_addresses())
+        return peer_config_from({"log_level": "warning"} | settings | {"dht_host": NO_HOST})
+
+    def _open(self, founder: Founder, title: str, stack: ExitStack) -> None:
+        self.folder = founder.run_dir
+        self._run = founder.info.run
+        self._pending.begin(founder.run_dir)
+        if (host := self._host) is None:
+            return
+        record_group(founder.run_dir, host.folder.name)
+        host.wait_roll_call()
+        self._crew = GroupCrew(host, founder.run_dir, read_manifest(RunDir(founder.run_dir)), title)
+        self._succession = stack.enter_context(closing(Succession(founder, self._crew, host.folder.name, self._say)))
+        if self._own is not None and not self._has_own_gpu() and self._has_member_gpu():
+            self._own.why_idle = "leaves the training to the GPUs"
+
+    def _has_own_gpu(self) -> bool:
+        if self._own is None or self._choices.learner is None:
+            return False
+        with lasting_imports():
+            from geo_diloco.node.machine.hardware import pick_device
+
+        return pick_device(self._choices.learner.device).type not in ("cpu", "mps")
+
+    def _has_member_gpu(self) -> bool:
+        if self._host is None:
+            return False
+        self._host.wait_roll_call()
+        members = self._host.members().values()
+        return any(each.has_gpu and seen.is_online and seen.state != MemberState.RESTING for each, seen in members)
+
+    # ---- training
+
+    def _look(self, founder: Founder) -> RunStatus:
+        """Return the syncer's status, or else this machine's, and bring the group in line with it."""
+        own = RunStatus.parse(founder.status())
+        if self._crew is None or self._succession is None:
+            return own
+        syncers = self._succession.syncers_status(own)
+        if not own.finished:
+            self._succession.reclaim_if_lost(has_syncer=syncers is not None or bool(own.connected))
+        self._crew.update(syncers or own)
+        if syncers is not None and not (syncers.finished or self._choices.detaches):
+            self._succession.tell_outlook(syncers)
+        return syncers or own
+
+    def _follow(self, founder: Founder) -> RunProgress:
+        """Take one look at the run and its machines, and act on it."""
+        status = self._look(founder)
+        if self._crew is not None and self._crew.has_result:
+            self._announce(GroupStage.FINISHED)
+            return RunProgress(phase="collecting the model", machines=self._crew.progress(status))
+        states = self._crew.states() if self._crew else []
+        if self._own is not None:
+            states.append(self._follow_own(self._own, founder, status, has_help=not _AT_WORK.isdisjoint(states)))
+        self._may_begin = self._may_begin or self._has_gathered(states)
+        if status.finished:
+            self._announce(GroupStage.FINISHED)
+        else:
+            self._announce(GroupStage.TRAINING if self._may_begin else GroupStage.GATHERING)
+        machines = self._machines(status)
+        if not (self._may_begin or status.finished):
+            phase = "waiting for a machine" if _AT_WORK.isdisjoint(states) else "loading the model"
+            return RunProgress(phase=phase, share=status.progress, machines=machines)
+        return training_progress(status, machines)
+
+    def _follow_own(self, own: OwnLearner, founder: Founder, status: RunStatus, *, has_help: bool) -> MemberState:
+        if not (has_help or status.finished):
+            own.why_idle = ""
+        own.follow(founder.info.run, founder.info.learner_invite, founder.run_dir)
+        if self._crew is None and own.outcome is not None and not (own.outcome.is_finished or status.finished):
+            raise own.outcome.failure or UserError(f"this machine's learner was told to leave; {RESUME}")
+        if self._may_begin:
+            own.begin()
+        return own.state
+
+    def _has_gathered(self, states: list[str]) -> bool:
+        if MemberState.TRAINING in states:  # they have outlived an earlier command
+            return True
+        if MemberState.READY not in states:
+            return False
+        self._first_ready_at = self._first_ready_at or time.monotonic()
+        return MemberState.LOADING not in states or time.monotonic() - self._first_ready_at >= GATHER_S
+
+    def _machines(self, status: RunStatus) -> list[MachineProgress]:
+        own = [self._own.progress(status)] if self._own else []
+        return [*own, *(self._crew.progress(status) if self._crew else ())]
+
+    def _announce(self, stage: GroupStage) -> None:
+        if self._host is not None:
+            self._host.announce(stage=stage)
+
+    # ---- ending
+
+    def _see_end(self, founder: Founder, show: Callable[[RunProgress], None]) -> tuple[RunStatus, RunStatus]:
+        """Return the last status of this machine, and that of the peer that has the report."""
+        self._announce(GroupStage.FINISHED)
+        own = syncers = RunStatus.parse(founder.status())
+        if self._crew is not None and self._succession is not None:
+            self._look(founder)
+            while self._succession.is_report_coming(own):
+                show(training_progress(own, self._machines(self._look(founder))))
+                time.sleep(POLL_S)
+            syncers = self._succession.syncers_status(own, is_fresh=True) or own
+            self._crew.credit(syncers)
+        show(training_progress(syncers, self._machines(syncers)))
+        if self._own is not None:
+            self._own.close()
+        return own, syncers
+
+    def _hand_over(self, founder: Founder) -> bool:
+        """Return whether a member is the syncer of a run that trains. The report needs the first loss from here."""
+        assert self._host is not None and self._succession is not None
+        status = self._succession.syncers_status(RunStatus.parse(founder.status()))
+        if status is None or status.finished:
+            return False
+        name = self._succession.successor(status)
+        if name is None:
+            self._succession.tell_outlook(status)
+        if name is None or not (self._may_begin and (status.heldout or status.commits)):
+            return False
+        self._host.wait_members(lambda seen: True, FAREWELL_S, anew=True)  # they must know where the standby is
+        if founder.serves:
+            from geo_diloco.tools.admin.handover import hand_over
+
+            with suppress(GeoDilocoError):  # the next look tells what has become of it
+                hand_over(founder.run_dir)
+            return False
+        self.successor = name
+        return True
+
+    def _withdraw(self, founder: Founder) -> None:
+        """Leave the run to a member that stands by. The founder hands over as it closes."""
+        if self._succession is not None and founder.failure is None:
+            own = RunStatus.parse(founder.status())
+            self.successor = self._succession.successor(self._succession.syncers_status(own) or own)
+        if self._host is None or self._host.folder.read().ongoing != self._run:
+            self._hand_in()
+        elif self._own is not None:
+            self._own.close()
+
+    def _stop_everybody(self, founder: Founder) -> None:
+        self._settle(has_everything=False)
+        self._hand_in()
+        if self._host is not None:
+            self._host.wait_members(lambda seen: not seen.stands_by(self._run), HAND_IN_S)
+            election = RunStatus.parse(founder.status()).election
+            self._settle(has_everything=founder.serves and election is not None and len(election.roster) == 1)
+
+    def _hand_in(self) -> None:
+        """Let all learners submit their work while the founder still runs."""
+        if self._own is not None:
+            self._own.leave()
+        if self._host is not None:
+            self._host.announce(stage=GroupStage.CLOSED)
+            self._host.wait_members(lambda seen: seen.state not in _AT_WORK, HAND_IN_S)
+        if self._own is not None:
+            self._own.close()
+
+    def _settle(self, *, has_everything: bool) -> None:
+        if self._host is not None and self._run:
+            with self._host.folder.editing() as record:
+                record.settle(self._run, has_everything=has_everything)
+
+    def _dismiss_members(self, *, is_stopped: bool) -> None:
+        assert self._host is not None
+        if is_stopped:
+            self._settle(has_everything=False)
+        if self._host.notice.stage != GroupStage.FINISHED:
+            self._host.announce(stage=GroupStage.CLOSED)
+        self._host.wait_members(lambda seen: True, FAREWELL_S, anew=True)
+
+
+def _check_can_detach(group: GroupFolder | None) -> None:
+    if group is None:
+        raise ConfigError("--detach hands the run over to a member of a group; add --group, or leave it out")
+    if not any(each.is_trusted for each in group.read().members.values()):
+        raise ConfigError(
+            f"--detach needs a member that may take over, and {group.name} has none",
+            remedy=f"name one with `geo-diloco group trust {group.name} MEMBER`",
+        )

@@ -1,0 +1,229 @@
+"""The owner's side of a takeover: say whether one is possible, follow another syncer, and take a lost run back."""
+
+from __future__ import annotations
+
+import json
+import math
+import time
+from collections.abc import Callable
+from contextlib import AsyncExitStack
+from typing import TYPE_CHECKING, NamedTuple
+
+from geo_diloco.common.observability import EventLog
+from geo_diloco.errors import GeoDilocoError
+from geo_diloco.groups.folder import MemberRecord, MemberSighting
+from geo_diloco.groups.runs.crew import GroupCrew
+from geo_diloco.manifest import RunId, Seq
+from geo_diloco.monitoring.outlook import duration_text
+from geo_diloco.node.api.thread import NodeThread
+from geo_diloco.node.folder.credentials import folder_principal
+from geo_diloco.node.folder.finished import ended_status, save_late_losses
+from geo_diloco.node.folder.rundir import RunDir, disk_failures
+from geo_diloco.node.folder.samples import read_samples, write_samples
+from geo_diloco.node.search import try_peer
+from geo_diloco.protocol.ballots import majority
+from geo_diloco.protocol.reasons import Why
+from geo_diloco.runtime.net.client import fetch_status
+from geo_diloco.runtime.net.signing import signed_session
+from geo_diloco.runtime.storage.disk import atomic_write
+from geo_diloco.runtime.wire.group import MemberState, StandbyState
+from geo_diloco.runtime.wire.status import RunStatus, SyncerInfo
+from geo_diloco.runtime.wire.urls import url_from_address
+from geo_diloco.system import command_line
+
+if TYPE_CHECKING:
+    from geo_diloco.node.api.founder import Founder
+
+ASK_EVERY_S = 2.0
+ANSWER_S = 8.0
+RECLAIM_S = 45.0
+"""The shortest wait for a trusted member that is gone. Its restart takes less."""
+SETTLE_S = 10.0
+"""How long a state that may pass by itself must last before the owner is told."""
+_TOO_FEW_MACHINES = (Why.NEEDS_THIRD_MACHINE.name, Why.NEEDS_SECOND_MACHINE.name)
+
+
+class _Outlook(NamedTuple):
+    text: str
+    may_pass: bool = False
+
+
+class Succession:
+    """Use it from the thread that serves the run."""
+
+    def __init__(self, founder: Founder, crew: GroupCrew, group: str, say: Callable[[str], None]) -> None:
+        self._founder = founder
+        self._crew = crew
+        self._group = group
+        self._say = say
+        self._thread = NodeThread("geo_diloco syncer's status")
+        self._closing = AsyncExitStack()
+        principal = folder_principal(RunDir(founder.run_dir), founder.info.run)
+        self._session = self._thread.wait(self._closing.enter_async_context(signed_session(principal)))
+        self._remote: RunStatus | None = None
+        self._asked_at = -ASK_EVERY_S
+        self._served_at = time.monotonic()
+        self._said: dict[str, str] = {}
+        self._outlook: _Outlook | None = None
+        self._outlook_since = 0.0
+
+    def close(self) -> None:
+        try:
+            self._thread.wait(self._closing.aclose())
+        finally:
+            self._thread.stop()
+
+    def syncers_status(self, own: RunStatus, *, is_fresh: bool = False) -> RunStatus | None:
+        """Return the status of the syncer, or of the last one of a finished run. None if it does not answer."""
+        syncer = _last_syncer(own)
+        if own.role == "syncer" or (own.finished and syncer is not None and syncer.peer == own.peer):
+            return own
+        if syncer is None or syncer.peer == own.peer or not syncer.address:
+            return None
+        if is_fresh or time.monotonic() - self._asked_at >= ASK_EVERY_S:
+            url = url_from_address(syncer.address, peer=syncer.peer)
+            answer = self._thread.wait(try_peer(fetch_status(self._session, url), ANSWER_S))
+            self._asked_at = time.monotonic()
+            self._remote = None if answer is None else RunStatus.parse(answer)
+        remote = self._remote
+        return remote if remote is not None and (remote.role == "syncer" or remote.finished) else None
+
+    def successor(self, status: RunStatus) -> str | None:
+        """Return the name of a member that has all that it needs to take over, or has done so."""
+        standbys = (status.election.standbys or []) if status.election else []
+        peers = [status.peer, *(each.peer for each in standbys if each.here and each.stored_seq is not None)]
+        members = filter(None, map(self._crew.member_of, peers))
+        return next((member.name for member, seen in members if seen.stands_by(self._crew.run)), None)
+
+    # ---- telling the owner
+
+    def tell_outlook(self, status: RunStatus) -> None:
+        """Say in one line whether the run would survive this machine, and again if that changes."""
+        outlook = self._outlook_of(status)
+        if outlook != self._outlook:
+            self._outlook = outlook
+            self._outlook_since = time.monotonic()
+        has_settled = time.monotonic() - self._outlook_since >= SETTLE_S
+        if outlook is not None and (has_settled or not outlook.may_pass):
+            self._tell("outlook", outlook.text)
+
+    def _outlook_of(self, status: RunStatus) -> _Outlook | None:
+        """Return None while a standby is on its way."""
+        crew = self._crew
+        waits = "the run would wait for this machine"
+        obstacles = {member.name: crew.why_no_standby(member, seen) for member, seen in crew.trusted()}
+        if not obstacles:
+            return _Outlook(f"{waits}; to let a member take over, run `geo-diloco group trust {self._group} MEMBER`")
+        if all(obstacles.values()):
+            reasons = ", and ".join(f"{name} {why}" for name, why in obstacles.items())
+            return _Outlook(f"{waits}, because {reasons}", may_pass="outlook" in self._said)
+        name = self.successor(status)
+        if name is None or status.election is None:
+            return None
+        others = [each for each in status.election.electors if each.here and each.peer != self._founder.info.peer]
+        if len(others) >= majority(len(status.election.roster)):
+            return _Outlook(f"the run would survive this machine: {name} can take over")
+        if MemberState.LOADING in crew.states() or status.election.roster_plan_code not in _TOO_FEW_MACHINES:
+            return None
+        text = f"{waits}, because an election needs three separate machines; --detach hands it over to {name}"
+        return _Outlook(text, may_pass=sum(seen.is_online for _, seen in crew.members.values()) > 1)
+
+    def _tell(self, topic: str, text: str) -> None:
+        if self._said.get(topic) != text:
+            self._said[topic] = text
+            self._say(text)
+
+    # ---- a run without a syncer
+
+    def reclaim_if_lost(self, *, has_syncer: bool) -> None:
+        """Make this machine the only elector, once the members that could serve have been gone for long enough."""
+        crew = self._crew
+        if has_syncer or not crew.is_shared or any(seen.stands_by(crew.run) for _, seen in crew.trusted()):
+            self._served_at = time.monotonic()
+            return
+        waited_s = time.monotonic() - self._served_at
+        if waited_s < SETTLE_S:
+            return
+        behind_s = time.time() - RunDir(self._founder.run_dir).chain.stat().st_mtime - waited_s
+        patience_s = patience(crew, behind_s)
+        if waited_s < patience_s:
+            self._tell("lost", self._waiting_text(patience_s))
+            return
+        from geo_diloco.tools.admin.reform import reform
+
+        self._say("no member serves the run, so this machine goes on from the work that it has")
+        try:
+            reform(str(self._founder.run_dir), [self._founder.info.peer], confirm=lambda plan: True)
+        except GeoDilocoError as error:
+            self._say(f"warning: {error.problem}; trying again")
+        self._served_at = time.monotonic()
+
+    def _waiting_text(self, patience_s: float) -> str:
+        crew = self._crew
+        states = {each.name: crew.why_no_standby(each, seen) or "is starting" for each, seen in _holders(crew)}
+        facts = ", and ".join(f"{name} {state}" for name, state in states.items())
+        limit = "" if math.isinf(patience_s) else f" for {duration_text(patience_s)}"
+        command = command_line(["geo-diloco", "group", "trust", self._group, *states, "--revoke"])
+        return f"waiting{limit} for the run's newest work, but {facts}; to go on without that work, run `{command}`"
+
+    # ---- the end
+
+    def is_report_coming(self, own: RunStatus) -> bool:
+        """Return whether the member that has finished the run is still measuring it, or starting to serve it."""
+        syncer = _last_syncer(own)
+        holder = self._crew.member_of(syncer.peer) if syncer else None
+        if holder is None:
+            return False
+        member, seen = holder
+        can_serve = member.is_trusted and self._crew.run in seen.kept and not self._crew.why_no_standby(member, seen)
+        return can_serve and seen.standby != StandbyState.COMPLETE
+
+
+def patience(crew: GroupCrew, behind_s: float) -> float:
+    """Return how long to wait for the trusted members, if this machine has missed `behind_s` of the run.
+
+    That much work could be lost, so waiting longer would cost more than doing it again. A member that will return, or
+    that may hold the finished model, is worth any wait.
+    """
+    holders = _holders(crew)
+    if not holders:
+        return 0.0
+    witnesses = [seen for _, seen in crew.members.values() if seen.is_online and seen.run == crew.run]
+    may_be_finished = not witnesses or any(seen.has_seen_end for seen in witnesses)
+    will_return = any(seen.is_online and crew.run in seen.kept for _, seen in holders)
+    return math.inf if may_be_finished or will_return else max(RECLAIM_S, round(behind_s, -1))
+
+
+def _holders(crew: GroupCrew) -> list[tuple[MemberRecord, MemberSighting]]:
+    """Return the members that may be able to serve newer work than this machine has."""
+    earlier = [(member, seen) for member, seen in crew.trusted() if member.standby_address]
+    return [(member, seen) for member, seen in earlier if not (seen.is_online and seen.standby == StandbyState.FAILED)]
+
+
+def _last_syncer(status: RunStatus) -> SyncerInfo | None:
+    """Nobody follows the syncer of a finished run, but its chain names it."""
+    if status.finished and status.election is not None and status.election.syncer is not None:
+        peer, address = status.election.syncer
+        return SyncerInfo(peer=peer, address=address)
+    return status.served_by
+
+
+def adopt_report(folder: RunDir, own: RunStatus, syncers: RunStatus, log: EventLog) -> RunStatus:
+    """Store what another syncer has measured beside the chain, and return the status with it.
+
+    Call it once the founder has left. This machine's own answers from before the training come first.
+    """
+    measured = max((seq for seq, _, _ in own.heldout), default=-1)
+    late = [(Seq(seq), loss) for seq, loss, _ in syncers.heldout if measured < seq <= own.seq]
+    earlier = read_samples(folder)
+    with disk_failures(folder.root):
+        if late:
+            save_late_losses(folder, late, log)
+        if syncers.samples is not None:
+            before = (earlier and earlier.before) or syncers.samples.before
+            write_samples(folder, syncers.samples.model_copy(update={"before": before, "best_snapshot": None}))
+        if folder.summary.exists():  # the owner's own absence was no outage of the run
+            setbacks = syncers.setbacks and syncers.setbacks.model_dump()
+            summary = json.loads(folder.summary.read_bytes()) | {"setbacks": setbacks}
+            atomic_write(folder.summary, json.dumps(summary).encode())
+    return ended_status(RunId(own.run), [folder]) or own

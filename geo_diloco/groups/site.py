@@ -1,0 +1,265 @@
+"""Use all of a machine's devices: with a learner on each GPU, or under torchrun as the ranks of one learner."""
+
+from __future__ import annotations
+
+import json
+import os
+import time
+from collections.abc import Callable
+from dataclasses import asdict, dataclass, replace
+from functools import cached_property
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from geo_diloco.config import PeerConfig, peer_config_from
+from geo_diloco.config.peer import LIMIT_MIN
+from geo_diloco.config.quantities import RATE_MIN
+from geo_diloco.errors import ConfigError
+from geo_diloco.groups.membership import MemberFolder
+from geo_diloco.groups.process import JoinOrder, LearnerOutcome, PeerProcess
+from geo_diloco.node.api.signals import StopSignals
+
+if TYPE_CHECKING:
+    from geo_diloco.training.distributed.group import NodeQueues
+
+STRAGGLER_S = 10.0
+"""How long ranks may outlive the first of them that has ended."""
+POLL_S = 0.1
+_SHARED_LIMITS = {"max_memory": LIMIT_MIN, "max_up": RATE_MIN, "max_down": RATE_MIN}
+"""With the lowest value of each."""
+_RANK_VARIABLES = ("RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE")
+
+
+class GpuLearners(PeerProcess):
+    """A learner, and one more for each further GPU. Those link to the first one's files, once it has them."""
+
+    def __init__(self, config: PeerConfig, on_output: Callable[[str], None]) -> None:
+        super().__init__(config, on_output)
+        self._on_output = on_output
+        self._order: JoinOrder | None = None
+        self._has_joined = False
+        self._others: list[PeerProcess] | None = None
+        self._other_tokens = 0
+
+    @property
+    def is_ready(self) -> bool:
+        return super().is_ready and all(each.is_ready for each in self._others or ())
+
+    def join(self, run: str, order: JoinOrder) -> None:
+        self.run = run
+        self._order = order
+
+    def begin(self) -> None:
+        if self._has_joined:
+            super().begin()
+
+    def leave(self) -> None:
+        for each in self._others or ():
+            each.leave()
+        super().leave()
+
+    def kill(self) -> None:
+        for each in self._others or ():
+            each.kill()
+        super().kill()
+
+    def poll(self) -> LearnerOutcome | None:
+        """Also pass the orders on. The outcome is the first learner's, with the tokens of all."""
+        outcome = super().poll()
+        if outcome is None and self._gpus is not None and not self.is_leaving:
+            self._steer(self._gpus)
+        for each in list(self._others or ()):
+            if outcome is not None:
+                each.leave()
+            if (ended := each.poll()) is not None:
+                self._drop(each, ended)
+        if outcome is None or self._others:
+            return None
+        return replace(outcome, tokens=outcome.tokens + self._other_tokens)
+
+    def _steer(self, gpus: list[str]) -> None:
+        if self._others is None:
+            configs = [self.config.model_copy(update={"device": each, "metrics": ""}) for each in gpus[1:]]
+            self._others = [PeerProcess(each, self._on_output) for each in configs]
+        if self._order is None:
+            return
+        order = replace(self._order, settings=self._order.settings | _shares(self.config, len(gpus)))
+        if not self._has_joined:
+            self._has_joined = True
+            super().join(self.run, replace(order, settings=order.settings | ({"device": gpus[0]} if gpus else {})))
+        for each in self._others if super().is_ready else ():
+            if not each.run:
+                folder = order.run_dir / each.config.device.replace(":", "-")
+                each.join(self.run, replace(order, run_dir=folder, keeps_bases=False))
+            if self.has_begun:
+                each.begin()
+
+    def _drop(self, learner: PeerProcess, outcome: LearnerOutcome) -> None:
+        assert self._others is not None
+        self._others.remove(learner)
+        self._other_tokens += outcome.tokens
+        if outcome.failure is not None:
+            self._on_output(f"{learner.config.device} does not train in this run: {outcome.failure}")
+
+
+def _shares(config: PeerConfig, count: int) -> dict[str, int]:
+    limits = {name: getattr(config, name) for name in _SHARED_LIMITS if count > 1}
+    return {name: max(_SHARED_LIMITS[name], limit // count) for name, limit in limits.items() if limit}
+
+
+@dataclass(frozen=True, kw_only=True)
+class TorchrunNode:
+    """This machine's place in a torchrun job. Its first process acts for all its ranks, in run after run."""
+
+    rank: int
+    local_rank: int
+    world_size: int
+    local_size: int
+    index: int
+    count: int
+
+    @classmethod
+    def take_from_environment(cls) -> TorchrunNode | None:
+        """Return None without torchrun. Children no longer inherit this process's rank."""
+        if "TORCHELASTIC_RUN_ID" not in os.environ:
+            return None
+        numbers = {name: int(os.environ.pop(name)) for name in _RANK_VARIABLES}
+        return cls(
+            rank=numbers["RANK"],
+            local_rank=numbers["LOCAL_RANK"],
+            world_size=numbers["WORLD_SIZE"],
+            local_size=numbers["LOCAL_WORLD_SIZE"],
+            index=int(os.environ["GROUP_RANK"]),
+            count=int(os.environ["GROUP_WORLD_SIZE"]),
+        )
+
+    def variables(self, local_rank: int) -> dict[str, str]:
+        numbers = (self.rank + local_rank, local_rank, self.world_size, self.local_size)
+        return dict(zip(_RANK_VARIABLES, map(str, numbers), strict=True))
+
+    def tell_others(self, **order: Any) -> None:
+        """Do nothing unless this is the first node."""
+        for node in range(1, self.count) if self.index == 0 else ():
+            self.queues.send(node, json.dumps(order))
+
+    @cached_property
+    def queues(self) -> NodeQueues:
+        from geo_diloco.training.distributed.group import NodeQueues
+
+        return NodeQueues(os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"]))
+
+
+class RankLearners(PeerProcess):
+    """This node's ranks of one learner. Those of the first node also steer the other nodes'."""
+
+    def __init__(self, config: PeerConfig, on_output: Callable[[str], None], node: TorchrunNode) -> None:
+        super().__init__(config, on_output, variables=node.variables(0))
+        self._node = node
+        self._others = [
+            PeerProcess(config, on_output, variables=node.variables(rank)) for rank in range(1, node.local_size)
+        ]
+        self._give_up_at: float | None = None
+        self._first_failure: LearnerOutcome | None = None
+        node.tell_others(do="start", settings=config.model_dump(mode="json", exclude_unset=True))
+
+    def join(self, run: str, order: JoinOrder) -> None:
+        self._node.tell_others(do="join", run=run, order=asdict(order) | {"run_dir": ""})
+        for each in self._others:
+            each.join(run, order)
+        super().join(run, order)
+
+    def begin(self) -> None:
+        if self.run and not self.has_begun:
+            self._node.tell_others(do="begin")
+        for each in self._others:
+            each.begin()
+        super().begin()
+
+    def leave(self) -> None:
+        if not self.is_leaving:
+            self._node.tell_others(do="leave")
+        for each in self._others:
+            each.leave()
+        super().leave()
+
+    def kill(self) -> None:
+        for each in self._others:
+            each.kill()
+        super().kill()
+
+    def poll(self) -> LearnerOutcome | None:
+        """Return once all have ended, with the first failure or else the first rank's outcome."""
+        outcomes = [super().poll(), *(each.poll() for each in self._others)]
+        self._first_failure = self._first_failure or next((each for each in outcomes if each and each.failure), None)
+        if None not in outcomes:
+            return self._first_failure or outcomes[0]
+        if self._first_failure or outcomes[0]:  # the others may wait for it in a collective call
+            self._give_up_at = self._give_up_at or time.monotonic() + STRAGGLER_S
+        if self._give_up_at and time.monotonic() > self._give_up_at:
+            self.kill()
+        return None
+
+
+def start_learners(config: PeerConfig, on_output: Callable[[str], None], node: TorchrunNode | None) -> PeerProcess:
+    """`node` is None unless the ranks of a torchrun job are to be one learner."""
+    return GpuLearners(config, on_output) if node is None else RankLearners(config, on_output, node)
+
+
+def node_of_one_learner(config: PeerConfig, node: TorchrunNode | None) -> TorchrunNode | None:
+    """Return `node` if its job is to be one learner. Raises ConfigError."""
+    if config.parallel in (None, "off"):
+        return None
+    if node is None:
+        raise ConfigError(
+            f"--parallel {config.parallel} needs ranks, but torchrun did not start this process; leave it out, or run "
+            f"`torchrun --nproc-per-node N -m geo_diloco join INVITE --parallel {config.parallel}`"
+        )
+    return node
+
+
+def follow_first_node(node: TorchrunNode, membership: MemberFolder, say: Callable[[str], None]) -> None:
+    """Lend this node's ranks to the member on the job's first node, until that one leaves or a signal arrives."""
+    files = MemberFolder(membership.invite, membership.root / f"node-{node.index}")
+    ranks: RankLearners | None = None
+    with StopSignals() as signals:
+        try:
+            while not signals.stop_requested.is_set():
+                line = node.queues.receive(node.index)
+                if line is None:
+                    signals.stop_requested.wait(POLL_S)
+                elif (order := json.loads(line))["do"] == "stop":
+                    return
+                else:
+                    ranks = _obey(order, ranks, node, files, say)
+                if ranks is not None and (outcome := ranks.poll()) is not None:
+                    ranks = None
+                    if outcome.is_finished:
+                        files.remove_runs()
+        finally:
+            if ranks is not None:
+                ranks.close()
+
+
+def _obey(
+    order: dict[str, Any],
+    ranks: RankLearners | None,
+    node: TorchrunNode,
+    files: MemberFolder,
+    say: Callable[[str], None],
+) -> RankLearners | None:
+    if order["do"] == "start":
+        if ranks is not None:
+            ranks.kill()
+            ranks.wait()
+        return RankLearners(peer_config_from(order["settings"]), say, node)
+    if ranks is None:
+        return None
+    if order["do"] == "join":
+        files.remove_runs(keep=order["run"])
+        folder: Path = files.run_folder(order["run"])
+        ranks.join(order["run"], replace(JoinOrder(**order["order"]), run_dir=folder))
+    elif order["do"] == "begin":
+        ranks.begin()
+    else:
+        ranks.leave()
+    return ranks

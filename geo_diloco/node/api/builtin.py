@@ -1,0 +1,41 @@
+"""Take part in a run with the built-in training loop, as `geo-diloco join` and a group's members do."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import NamedTuple
+
+from geo_diloco.config import PeerConfig
+from geo_diloco.errors import ModelError
+from geo_diloco.node.api.launch import join
+from geo_diloco.node.api.peer import Peer
+from geo_diloco.runtime.wire.invite import Invite
+from geo_diloco.training.loop.builtin import train
+from geo_diloco.training.models.hub import one_line
+
+
+class Participation(NamedTuple):
+    is_finished: bool
+    """Otherwise the learner was told to leave."""
+    tokens_merged: int
+
+
+def join_and_train(
+    invite: Invite, config: PeerConfig, accept: Callable[[Peer], None], on_ready: Callable[[Peer], None]
+) -> Participation:
+    """`accept` may raise to refuse the run, before any data is read. `on_ready` is called before the first step."""
+    is_finished = False
+    with join(invite, config) as peer:
+        accept(peer)
+        peer.prepare(fit=True)
+        try:
+            train(peer, lambda: on_ready(peer))
+        except RuntimeError as error:
+            if peer.manifest.model.factory is None or peer.world_size > 1 or peer.status().get("step"):
+                raise
+            raise ModelError(
+                f"this run's model fails on its first batch of tokens ({one_line(error)}); if it does not read "
+                "text, train it from your own script with geo_diloco.join"
+            ) from error
+        is_finished = peer.control.leave_reason is None
+    return Participation(is_finished, peer.control.work.tokens_merged)

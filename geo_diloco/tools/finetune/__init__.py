@@ -1,1 +1,0 @@
-"""Take a fine-tune from its manifest to its exported model."""

@@ -1,0 +1,206 @@
+"""Check a request, and choose the manifest that suits it."""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING
+
+from geo_diloco import config
+from geo_diloco.config.quantities import bytes_per_s
+from geo_diloco.config.validation import shown
+from geo_diloco.errors import ConfigError
+from geo_diloco.manifest import RunManifest
+from geo_diloco.tools.planning.data_keys import data_keys
+from geo_diloco.tools.planning.request import RunRequest, given_with, option_flag
+
+if TYPE_CHECKING:
+    from geo_diloco.training.data.sources.advice import DataAdvice
+    from geo_diloco.training.planning.capacity import ServerPlan
+    from geo_diloco.training.planning.recipe import Recipe
+
+LEARNERS_MAX = 10_000
+_RANGES = {"epochs": (1e-6, 10_000), "learning_rate": (1e-9, 10), "sequence_length": (2, 1 << 20)}
+_NOT_FOR_SCRIPTS = (
+    *("data", "own_data", "from_scratch", "learning_rate", "device", "sequence_length"),
+    *("learners", "syncer_link", "uplink", "step_seconds"),
+)
+
+
+@dataclass(frozen=True, kw_only=True)
+class RunPlan:
+    """A manifest, and what it was chosen for."""
+
+    text: str
+    """The manifest as commented TOML."""
+    parameters: int = 0
+    """Of a script's or a factory's model."""
+    measures_itself: bool = False
+    """Whether a factory's model has held-out figures of its own."""
+    recipe: Recipe | None = None
+    """Present if the built-in loop trains the run, and the request `needs_recipe`."""
+    one_server: ServerPlan | None = None
+    """The founder's load if it served the described fleet alone."""
+    servers: ServerPlan | None = None
+    """Present if the request has a number of learners, and the run is long enough to need a plan for them."""
+
+    def manifest(self) -> RunManifest:
+        return config.manifest_from_toml(self.text, source="init")
+
+
+def check_request(request: RunRequest) -> None:
+    """Refuse options that do not go together, before anything slow is loaded. Raises ConfigError."""
+    if sum(map(bool, (request.model, request.from_run, request.factory))) > 1:
+        raise ConfigError("--model, --from and --factory each name the model; give one of them")
+    _check_script(request)
+    _model_keys(request)
+    data_keys(request)
+    for name, (low, high) in _RANGES.items():
+        value = getattr(request, name)
+        if value is not None and not low <= value <= high:
+            raise ConfigError(f"{option_flag(name)} {value:g}: give a number from {low:g} to {high:,}")
+    _check_fleet(request)
+    has_data = request.data or request.own_data or request.epochs or request.sequence_length
+    if request.factory and not request.script and (has_data or request.describes_fleet or request.device):
+        raise ConfigError(
+            "--factory: your script has the data and device; of the other flags, only --learning-rate applies"
+        )
+
+
+def plan_run(
+    request: RunRequest, note: Callable[[str], None] = lambda text: None, advice: DataAdvice | None = None
+) -> RunPlan:
+    """Plan the run of a request whose `from_run` has been replaced by that run's model. Raises UserError.
+
+    `note` gets what the user should know of the model and the data, and `advice` the doubts about the data.
+    """
+    from geo_diloco.tools.admin.runs import distinct_name
+
+    check_request(request)
+    if request.script:
+        plan = _script_plan(request, note)
+    elif request.factory:
+        plan = _factory_plan(request.factory, request.learning_rate)
+    elif request.needs_recipe:
+        plan = _recipe_plan(request, note, advice)
+    else:
+        plan = RunPlan(text=config.manifest_template())
+    text = re.sub(r'(?m)^name = "([^"\\]*)"$', lambda line: f'name = "{distinct_name(line[1])}"', plan.text, count=1)
+    if request.private:
+        from geo_diloco.training.planning.manifest_text import with_private_admission
+
+        text = with_private_admission(text)
+    plan = replace(plan, text=text)
+    plan.manifest()  # nothing may be written that `start` would refuse
+    return plan
+
+
+def mbit_of(request: RunRequest, name: str) -> float | None:
+    """Return the option `uplink` or `syncer_link` in Mbit/s. Raises ConfigError."""
+    rate = getattr(request, name)
+    try:
+        return None if rate is None else 8 * bytes_per_s(rate) / 1e6
+    except ValueError as error:
+        raise ConfigError(f"{option_flag(name)}: {error}") from error
+
+
+def _check_script(request: RunRequest) -> None:
+    metrics = {"maximize": request.maximize, "minimize": request.minimize}
+    given_with("--script", script=request.script or None, **metrics, labels=request.labels)
+    if None not in metrics.values():
+        raise ConfigError("--maximize and --minimize each name the run's metric; give one of them")
+    if "" in metrics.values():
+        raise ConfigError("the metric's name is empty; give one that the script logs, such as reward")
+    if not request.script:
+        return
+    for name in _NOT_FOR_SCRIPTS:
+        if getattr(request, name):
+            raise ConfigError(
+                f"{option_flag(name)} does not apply with --script, which leaves training to you; leave it out"
+            )
+
+
+def _check_fleet(request: RunRequest) -> None:
+    if request.learners is not None and not 1 <= request.learners <= LEARNERS_MAX:
+        raise ConfigError(f"--learners {shown(request.learners)}: wanted a number from 1 to {LEARNERS_MAX}")
+    mbit_of(request, "syncer_link")
+    mbit_of(request, "uplink")
+    if request.step_seconds is None:
+        return
+    if not request.describes_fleet:
+        raise ConfigError(
+            "--step-seconds has no meaning without --uplink, --learners or --syncer-link; add one of them"
+        )
+    if not 0.001 <= request.step_seconds <= 3600:
+        raise ConfigError(f"--step-seconds {request.step_seconds:g}: give a number from 0.001 to 3600")
+
+
+def _model_keys(request: RunRequest) -> dict[str, object]:
+    return given_with(
+        "--model",
+        pretrained=request.from_run or request.model,
+        from_scratch=request.from_scratch or None,
+        revision=request.revision,
+        lora={} if request.lora else None,
+        labels=None if request.labels is None else [label.strip() for label in request.labels.split(",")],
+    )
+
+
+def _script_plan(request: RunRequest, note: Callable[[str], None]) -> RunPlan:
+    model = {"factory": request.factory} if request.factory else _model_keys(request)
+    if not model:
+        raise ConfigError("--script needs a model; add --model, --from or --factory")
+    script = {"maximize": request.maximize or "", "minimize": request.minimize or "", "epochs": request.epochs or 0.0}
+    changes = {"model": model, "data": {"own": "script"}, "script": script}
+    asked = config.changed_manifest(RunManifest(), changes, source="init")
+
+    from geo_diloco.training.planning.manifest_text import script_run_text
+    from geo_diloco.training.planning.recipe import script_recipe
+
+    manifest, parameters = script_recipe(asked, note)
+    return RunPlan(text=script_run_text(manifest), parameters=parameters)
+
+
+def _factory_plan(factory: str, learning_rate: float | None) -> RunPlan:
+    from geo_diloco.training.planning.manifest_text import script_manifest_text
+    from geo_diloco.training.planning.recipe import factory_recipe
+
+    manifest, parameters, measures = factory_recipe(factory, learning_rate)
+    return RunPlan(text=script_manifest_text(manifest), parameters=parameters, measures_itself=measures)
+
+
+def _recipe_plan(request: RunRequest, note: Callable[[str], None], advice: DataAdvice | None) -> RunPlan:
+    from geo_diloco.training.planning.presets import demo_model_config
+    from geo_diloco.training.planning.recipe import RecipeOptions, make_recipe, to_toml
+
+    changes = {"model": _model_keys(request) or {"config": demo_model_config()}, "data": data_keys(request)}
+    asked = config.changed_manifest(RunManifest(), changes, source="init")
+    wishes = RecipeOptions(
+        epochs=request.epochs,
+        learning_rate=request.learning_rate,
+        sequence_length=request.sequence_length,
+        has_weights=bool(request.weight),
+        own_data=request.own_data,
+        learners=request.learners or 1,
+    )
+    on_gpu = request.device == "cuda"
+    recipe = make_recipe(asked.model, asked.data, on_gpu=on_gpu, note=note, wishes=wishes, advice=advice)
+    return _fleet_plan(recipe, request) if request.describes_fleet else RunPlan(text=to_toml(recipe), recipe=recipe)
+
+
+def _fleet_plan(recipe: Recipe, request: RunRequest) -> RunPlan:
+    """Fit the codecs and the interval to the learners' uplinks, and then to the servers."""
+    from geo_diloco.training.models.builder import run_layout
+    from geo_diloco.training.planning.capacity import ServerPlan, fit_servers
+    from geo_diloco.training.planning.recipe import fit_uplink, to_toml
+
+    seconds = request.step_seconds or recipe.guess_step_seconds()
+    if uplink_mbit := mbit_of(request, "uplink"):
+        recipe = fit_uplink(recipe, uplink_mbit, seconds)
+    link_mbit = mbit_of(request, "syncer_link") or math.inf
+    alone = ServerPlan(recipe=recipe, layout=run_layout(recipe.manifest), step_seconds=seconds, link_mbit=link_mbit)
+    servers = fit_servers(alone) if request.learners and not alone.is_brief else None
+    recipe = servers.recipe if servers else recipe
+    return RunPlan(text=to_toml(recipe), recipe=recipe, one_server=alone, servers=servers)

@@ -1,0 +1,76 @@
+"""A group's member whose processes are stand-ins. tests/integration/groups has real ones."""
+
+from geo_diloco.config import PeerConfig
+from geo_diloco.groups import member as member_module
+from geo_diloco.groups import standby as standby_module
+from geo_diloco.groups.member import GroupMember
+from geo_diloco.groups.membership import MemberFolder
+from geo_diloco.groups.process import LearnerOutcome, PeerProcess
+from geo_diloco.node.folder.rundir import RunDir
+from geo_diloco.runtime.wire.group import Announcement, GroupInvite
+
+INVITE = GroupInvite(group="a" * 64, name="lab", secret="s", contacts=("192.0.2.1:1",))
+
+
+def run_id(number):
+    return f"{number:040x}" if number else ""
+
+
+class ScriptedProcess:
+    state = PeerProcess.state
+
+    def __init__(self, config):
+        self.config = config
+        self.run = ""
+        self.is_ready = self.has_begun = self.is_leaving = self.is_complete = False
+        self.outcome = None
+
+    def join(self, run, order):
+        self.run = run
+        self.order = order
+        self.is_ready = True
+        order.run_dir.mkdir(exist_ok=True, parents=True)
+        RunDir(order.run_dir).joined.touch()
+
+    def begin(self):
+        self.has_begun = True
+
+    def leave(self):
+        self.is_leaving = True
+        self.outcome = LearnerOutcome(is_finished=self.is_complete)
+
+    def poll(self):
+        return self.outcome
+
+
+class Bench:
+    def __init__(self, root, monkeypatch, **settings):
+        self.root = root
+        self.learners = []
+        self.standbys = []
+        self.said = []
+        monkeypatch.setattr(member_module, "start_learners", lambda config, *_: self._start(self.learners, config))
+        monkeypatch.setattr(standby_module, "PeerProcess", lambda config, *_, role: self._start(self.standbys, config))
+        self.member = GroupMember(MemberFolder(INVITE, root), PeerConfig(**settings), self.said.append)
+
+    @staticmethod
+    def _start(processes, config):
+        processes.append(ScriptedProcess(config))
+        return processes[-1]
+
+    def tell(self, stage, run=1, **fields):
+        fields |= {"group": "a" * 64, "member": "b" * 64, "nonce": "c" * 32, "run": run_id(run)}
+        self.member.hear(Announcement(**fields, stage=stage))
+        return self.act()
+
+    def act(self):
+        for _ in range(4):
+            self.member.act()
+        return self.member.report()["state"]
+
+    def end(self, **outcome):
+        self.learners[-1].outcome = LearnerOutcome(**outcome)
+        return self.act()
+
+    def runs(self):
+        return sorted(each.name[-1] for each in self.root.glob("group-run-*"))

@@ -1,0 +1,64 @@
+"""A machine with several GPUs has a learner on each. The program is a stand-in that records its orders."""
+
+import json
+import subprocess
+import sys
+
+import pytest
+
+from geo_diloco.config import PeerConfig
+from geo_diloco.groups import learner, process
+from geo_diloco.groups.process import JoinOrder
+from geo_diloco.groups.site import GpuLearners
+from tests.support.waiting import wait_until
+
+PROGRAM = """
+import json, sys
+
+def report(event, **fields):
+    print(json.dumps({"event": event, **fields}), flush=True)
+
+settings = json.loads(input())
+report("device", name="", has_gpu=False, gpus=["cuda:0", "cuda:1", "cuda:2"])
+order = json.loads(input())
+settings |= order["settings"]
+if settings["device"] == "cuda:2":
+    sys.exit(report("ended", kind="ResourceError", problem="too small"))
+report("ready")
+input()
+print(json.dumps(order | settings), file=sys.stderr, flush=True)
+sys.stdin.read()
+report("ended", is_finished=False, tokens=10)
+"""
+
+
+def test_each_gpu_gets_a_learner_and_a_share_of_the_limits(tmp_path, monkeypatch):
+    def start(command, **options):
+        return subprocess.Popen([sys.executable, "-S", "-c", PROGRAM], **options)
+
+    monkeypatch.setattr(process, "start_detached", start)
+    lines = []
+    learners = GpuLearners(PeerConfig(max_up="24mbit"), lines.append)
+    try:
+        learners.join("run", JoinOrder(invite="gd1-a", run_dir=tmp_path, keeps_bases=True))
+        wait_until(lambda: learners.poll() or learners.is_ready, "the learners that fit")
+        learners.begin()
+        wait_until(lambda: learners.poll() or len(lines) == 3, "them to begin")
+    finally:
+        learners.close()
+    assert learners.poll().tokens == 20
+    assert lines[0] == "cuda:2 does not train in this run: too small"
+    orders = sorted(map(json.loads, lines[1:]), key=lambda each: each["device"])
+    assert [(each["device"], each["run_dir"], each["keeps_bases"], each["max_up"]) for each in orders] == [
+        ("cuda:0", str(tmp_path), True, 10**6),
+        ("cuda:1", str(tmp_path / "cuda-1"), False, 10**6),
+    ]
+
+
+@pytest.mark.parametrize(
+    ("settings", "count"), [({}, 2), ({"device": "cuda"}, 2), ({"device": "cuda:1"}, 0), ({"parallel": "fsdp"}, 0)]
+)
+def test_all_gpus_are_used_unless_one_is_named(settings, count, monkeypatch):
+    monkeypatch.setattr("geo_diloco.training.devices.accelerator_type", lambda: "cuda")
+    monkeypatch.setattr("geo_diloco.node.machine.gpus.preferred_gpus", lambda: [0, 2])
+    assert learner._gpus(PeerConfig(**settings)) == ["cuda:0", "cuda:2"][:count]

@@ -1,0 +1,170 @@
+"""What members do with a run that outlives its owner's machine."""
+
+import os
+import time
+
+import pytest
+
+from geo_diloco.errors import GeoDilocoError
+from geo_diloco.groups import member as member_module
+from geo_diloco.groups.membership import KEPT_DAYS
+from geo_diloco.groups.process import LearnerOutcome
+from geo_diloco.groups.standby import ATTEMPTS
+from geo_diloco.runtime.wire.group import GroupStage, MemberState, StandbyState
+from geo_diloco.runtime.wire.status import RunStatus
+from tests.support.scripted_member import Bench, run_id
+
+RUN = run_id(1)
+RELAY = "relay://" + "s" * 16 + "@192.0.2.1:31331"
+GOES_ON = {"ongoing": RUN, "awaited": [RUN]}
+SHARED = GOES_ON | {"invite": "gd1-learner", "standbys": ["192.0.2.2:1"]}
+TRUSTED = SHARED | {"is_trusted": True, "standby_invite": "gd1-standby", "relay": RELAY}
+
+
+@pytest.fixture
+def start(tmp_path, monkeypatch):
+    """Start the member, or start it again on the same folder."""
+    monkeypatch.setattr(member_module, "DISK_EVERY_S", 0)
+    return lambda **settings: Bench(tmp_path, monkeypatch, **settings)
+
+
+@pytest.fixture
+def lose_owner(monkeypatch):
+    return lambda: monkeypatch.setattr(member_module, "ASK_STANDBYS_S", -1)
+
+
+def standby_of(bench):
+    return bench.member.report()["standby"]
+
+
+def finish_alone(bench, lose_owner, monkeypatch):
+    bench.tell(GroupStage.TRAINING, **TRUSTED)
+    lose_owner()
+    bench.standbys[-1].is_complete = True
+    bench.end(is_finished=True)
+    assert standby_of(bench) == StandbyState.COMPLETE
+    monkeypatch.setattr(member_module, "LINGER_S", -1)
+    bench.act()
+    monkeypatch.setattr(member_module, "ASK_STANDBYS_S", 60)
+
+
+def test_only_a_trusted_member_with_an_address_stands_by(start):
+    for fields in (SHARED, TRUSTED | {"relay": ""}):
+        bench = start()
+        assert bench.tell(GroupStage.TRAINING, **fields) == MemberState.TRAINING
+        assert not bench.standbys
+
+
+@pytest.mark.parametrize(
+    ("own", "expected"),
+    [({}, {"relay": RELAY, "host": "127.0.0.1"}), ({"announce": "192.0.2.2"}, {"relay": None, "host": "0.0.0.0"})],
+)
+def test_a_standby_opens_a_port_only_if_its_user_says_so_and_shares_the_limits(start, own, expected):
+    bench = start(max_up="8mbit", max_disk="10GB", **own)
+    bench.tell(GroupStage.TRAINING, **TRUSTED)
+    (learner,), (standby,) = bench.learners, bench.standbys
+    assert {name: standby.order.settings.get(name) for name in expected} == expected
+    assert not learner.config.can_serve
+    assert learner.config.max_up + standby.order.settings["max_up"] == 10**6
+    assert learner.order.settings["max_disk"] + standby.order.settings["max_disk"] == 10**10
+
+
+def test_a_resting_member_does_not_stand_by(start):
+    bench = start()
+    bench.tell(GroupStage.TRAINING, **TRUSTED)
+    bench.member.is_paused = True
+    bench.act()
+    assert not bench.member.is_busy
+
+
+def test_a_standby_that_keeps_failing_leaves_the_learner_alone(start):
+    bench = start()
+    bench.tell(GroupStage.TRAINING, **TRUSTED)
+    for _ in range(ATTEMPTS):
+        bench.standbys[-1].outcome = LearnerOutcome(failure=GeoDilocoError("too big"))
+        assert bench.act() == MemberState.TRAINING
+    assert standby_of(bench) == StandbyState.FAILED
+    assert len(bench.standbys) == ATTEMPTS
+
+
+@pytest.mark.parametrize(("stage", "run"), [(GroupStage.CLOSED, 0), (GroupStage.CLOSED, 1), (GroupStage.PREPARING, 0)])
+def test_the_owners_other_commands_leave_an_ongoing_run_alone(start, stage, run):
+    bench = start()
+    bench.tell(GroupStage.TRAINING, **TRUSTED)
+    assert bench.tell(stage, run, is_trusted=True, relay=RELAY, **GOES_ON) == MemberState.TRAINING
+    assert standby_of(bench) == StandbyState.RUNNING
+
+
+def test_a_stopped_run_stays_stopped_after_a_restart(start):
+    bench = start()
+    bench.tell(GroupStage.TRAINING, **TRUSTED)
+    bench.tell(GroupStage.CLOSED, **TRUSTED | {"ongoing": ""})
+    assert not bench.member.is_busy
+    bench = start()
+    bench.act()
+    assert not bench.member.is_busy
+    assert bench.member.run_without_owner is None
+
+
+@pytest.mark.parametrize("run", [0, 1])
+def test_trust_can_be_taken_back(start, lose_owner, run):
+    bench = start()
+    bench.tell(GroupStage.TRAINING, **TRUSTED)
+    lose_owner()
+    assert bench.tell(GroupStage.TRAINING if run else GroupStage.CLOSED, run, **SHARED) == MemberState.TRAINING
+    assert standby_of(bench) == StandbyState.NONE
+
+
+def test_a_member_that_restarts_without_the_owner_trains_once_a_standby_serves(start):
+    start().tell(GroupStage.GATHERING, **SHARED)
+    bench = start()
+    assert bench.member.run_without_owner.standbys == SHARED["standbys"]
+    bench.member.hear_standbys([RunStatus(role="follower")])
+    assert bench.act() == MemberState.IDLE
+    bench.member.hear_standbys([RunStatus(role="syncer")])
+    assert bench.act() == MemberState.TRAINING
+    assert bench.learners[0].order.settings["contacts"] == SHARED["standbys"]
+
+
+def test_a_trusted_member_that_restarts_without_the_owner_stands_by_again(start):
+    start().tell(GroupStage.TRAINING, **TRUSTED)
+    bench = start()
+    bench.act()
+    assert standby_of(bench) == StandbyState.RUNNING
+
+
+def test_a_result_outlasts_a_restart_and_another_run_until_it_is_collected(start, lose_owner, monkeypatch):
+    bench = start()
+    finish_alone(bench, lose_owner, monkeypatch)
+    assert not bench.member.is_busy
+    assert f"for up to {KEPT_DAYS} days" in bench.said[-1]
+
+    bench = start()
+    assert bench.tell(GroupStage.TRAINING, run=2, awaited=[RUN]) == MemberState.TRAINING
+    assert bench.member.report()["kept"] == {RUN: True}
+    assert [each.name for each in (bench.root / f"group-run-{RUN}").iterdir()] == ["standby"]
+
+    assert bench.tell(GroupStage.FINISHED, **TRUSTED) == MemberState.IDLE
+    assert standby_of(bench) == StandbyState.RUNNING
+    bench.tell(GroupStage.FINISHED, **TRUSTED | {"ongoing": "", "awaited": []})
+    assert not bench.member.is_busy
+    assert not bench.runs()
+
+
+@pytest.mark.parametrize("days", [KEPT_DAYS - 1, KEPT_DAYS + 1])
+def test_a_result_waits_for_the_stated_time(start, lose_owner, monkeypatch, days):
+    bench = start()
+    finish_alone(bench, lose_owner, monkeypatch)
+    for path in bench.root.rglob("*"):
+        os.utime(path, (time.time() - 86400 * days,) * 2)
+    bench = start()
+    bench.act()
+    assert bool(bench.runs()) == (days < KEPT_DAYS)
+
+
+def test_a_waiting_result_counts_towards_the_disk_limit(start, lose_owner, monkeypatch):
+    bench = start(max_disk="10MB")
+    finish_alone(bench, lose_owner, monkeypatch)
+    (bench.root / f"group-run-{RUN}/standby/chain.jsonl").write_bytes(bytes(10**6))
+    bench.tell(GroupStage.TRAINING, run=2, awaited=[RUN])
+    assert bench.learners[-1].order.settings["max_disk"] == 9 * 10**6
