@@ -14,14 +14,16 @@ import shutil
 import struct
 import subprocess
 import sys
+from abc import ABC, abstractmethod
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from typing import Self
 
 _CLONE_NEWNET = 0x40000000
 _TUNSETIFF = 0x400454CA
 _IFF_TUN, _IFF_NO_PI = 0x0001, 0x1000
-_DEVICE = "wan0"
+DEVICE = "wan0"
 _CONGESTION = Path("/proc/sys/net/ipv4/tcp_congestion_control")
 _ROOT = Path(__file__).resolve().parents[2]
 
@@ -43,105 +45,49 @@ def why_no_namespaces() -> str:
     return ""
 
 
-class Namespaces:
-    """A network of emulated hosts. Use it from one thread, because a namespace belongs to a thread."""
+class NamespaceHosts(ABC):
+    """Hosts, numbered from 0, which a subclass joins. Use it from one thread, since a namespace belongs to a thread."""
 
-    def __init__(self, num_hosts: int) -> None:
-        self._own = _open_own()
+    def __init__(self) -> None:
         self._hosts: list[int] = []
-        devices: list[int] = []
-        try:
-            for host in range(num_hosts):
-                namespace, device = self._make(host)
-                self._hosts.append(namespace)
-                devices.append(device)
-            self._switch = subprocess.Popen(
-                [sys.executable, "-m", "benchmarks.support.switch", *map(str, devices)],
-                stdin=subprocess.PIPE,
-                stdout=subprocess.PIPE,
-                pass_fds=devices,
-                cwd=_ROOT,
-                process_group=0,  # a Ctrl-C is for the tests, which then close it
-            )
-        except BaseException:
-            for namespace in (*self._hosts, self._own):
-                os.close(namespace)
-            raise
-        finally:
-            for device in devices:
-                os.close(device)
+        """The file descriptor of each host's namespace."""
 
-    def _make(self, host: int) -> tuple[int, int]:
-        """Create a host, and return the file descriptors of its namespace and device."""
-        _check(_LIBC.unshare(_CLONE_NEWNET), "unshare")
-        try:
-            namespace, device = _open_own(), os.open("/dev/net/tun", os.O_RDWR | os.O_NONBLOCK)
-            fcntl.ioctl(device, _TUNSETIFF, struct.pack("16sH14x", _DEVICE.encode(), _IFF_TUN | _IFF_NO_PI))
-            for command in (
-                ("link", "set", "lo", "up"),
-                ("addr", "add", f"{self.address(host)}/24", "dev", _DEVICE),
-                ("link", "set", _DEVICE, "up"),
-            ):
-                subprocess.run(["ip", *command], check=True, capture_output=True)
-        finally:
-            _enter(self._own)
-        return namespace, device
+    def _add_host(self) -> int:
+        """Create a host that has only its loopback device, and return its number."""
+        with _restored_namespace():
+            _check(_LIBC.unshare(_CLONE_NEWNET), "unshare")
+            self._hosts.append(_open_own())
+            subprocess.run(["ip", "link", "set", "lo", "up"], check=True, capture_output=True)
+        return len(self._hosts) - 1
 
-    def __enter__(self) -> Namespaces:
+    def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *exc_info: object) -> None:
         self.close()
 
     def close(self) -> None:
-        """Stop the switch and release the namespaces. It is safe to call this again."""
-        if not self._hosts:
-            return
-        for pipe in (self._switch.stdin, self._switch.stdout):
-            assert pipe is not None
-            pipe.close()
-        self._switch.wait(10)
-        for namespace in (*self._hosts, self._own):
-            os.close(namespace)
-        self._hosts.clear()
+        """Release the namespaces. It is safe to call this again."""
+        while self._hosts:
+            os.close(self._hosts.pop())
 
-    @property
-    def switch_pid(self) -> int:
-        return self._switch.pid
-
-    # ---- networks.Network
+    @abstractmethod
+    def address(self, host: int) -> str:
+        """Return the host's public address."""
 
     @contextmanager
     def inside(self, host: int) -> Iterator[None]:
         """Run the current thread, and the processes and sockets that it creates, on the host."""
-        before = _open_own()
-        try:
+        with _restored_namespace():
             _enter(self._hosts[host])
             yield
-        finally:
-            _enter(before)
-            os.close(before)
 
-    def started(self, host: int, pid: int) -> None:
+    def started(self, host: int, pid: int) -> None:  # noqa: B027
         """Do nothing: a process already belongs to its namespace."""
 
     def flags(self, host: int) -> tuple[str, ...]:
         """Return the flags that make a peer on the host reachable."""
         return "--host", "0.0.0.0", "--announce", self.address(host)
-
-    def cut(self, one: Collection[int], other: Collection[int]) -> None:
-        """Silently drop all packets between two groups of hosts, until `heal`."""
-        self._order(do="cut", pairs=[pair for a in one for b in other for pair in ((a, b), (b, a))])
-
-    def heal(self) -> None:
-        """Remove all partitions."""
-        self._order(do="heal")
-
-    # ---- what only namespaces can do
-
-    @staticmethod
-    def address(host: int) -> str:
-        return f"10.77.0.{host + 1}"
 
     def path(self, host: int) -> str:
         """Return the file through which other processes can enter the host's namespace."""
@@ -160,15 +106,68 @@ class Namespaces:
             router,
             f"ip link add name {device} up type veth peer name lan netns {namespace}",
             f"ip addr add {lan}.1/24 dev {device}",
-            f"iptables -t nat -A POSTROUTING -s {lan}.0/24 -o {_DEVICE} -j MASQUERADE"
+            f"iptables -t nat -A POSTROUTING -s {lan}.0/24 -o {DEVICE} -j MASQUERADE"
             if nat
             else f"iptables -A FORWARD -i {device} -j DROP",
         )
         with self.inside(router):
             Path("/proc/sys/net/ipv4/ip_forward").write_text("1", encoding="ascii")
-        self.run(host, f"ip addr flush dev {_DEVICE}", f"ip addr add {lan}.2/24 dev lan", "ip link set lan up")
+        self.run(host, f"ip addr flush dev {DEVICE}", f"ip addr add {lan}.2/24 dev lan", "ip link set lan up")
         self.run(host, f"ip route add default via {lan}.1")
         return f"{lan}.1"
+
+
+class Namespaces(NamespaceHosts):
+    """Hosts that each have a link of their own to `switch.py`."""
+
+    def __init__(self, num_hosts: int) -> None:
+        super().__init__()
+        devices: list[int] = []
+        try:
+            for _ in range(num_hosts):
+                host = self._add_host()
+                with self.inside(host):
+                    devices.append(os.open("/dev/net/tun", os.O_RDWR | os.O_NONBLOCK))
+                    fcntl.ioctl(devices[-1], _TUNSETIFF, struct.pack("16sH14x", DEVICE.encode(), _IFF_TUN | _IFF_NO_PI))
+                self.run(host, f"ip addr add {self.address(host)}/24 dev {DEVICE}", f"ip link set {DEVICE} up")
+            self._switch = subprocess.Popen(
+                [sys.executable, "-m", "benchmarks.support.switch", *map(str, devices)],
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                pass_fds=devices,
+                cwd=_ROOT,
+                process_group=0,  # a Ctrl-C is for the tests, which then close it
+            )
+        except BaseException:
+            super().close()
+            raise
+        finally:
+            for device in devices:
+                os.close(device)
+
+    def close(self) -> None:
+        """Stop the switch and release the namespaces. It is safe to call this again."""
+        for pipe in (self._switch.stdin, self._switch.stdout):
+            assert pipe is not None
+            pipe.close()
+        self._switch.wait(10)
+        super().close()
+
+    @property
+    def switch_pid(self) -> int:
+        return self._switch.pid
+
+    @staticmethod
+    def address(host: int) -> str:
+        return f"10.77.0.{host + 1}"
+
+    def cut(self, one: Collection[int], other: Collection[int]) -> None:
+        """Silently drop all packets between two groups of hosts, until `heal`."""
+        self._order(do="cut", pairs=[pair for a in one for b in other for pair in ((a, b), (b, a))])
+
+    def heal(self) -> None:
+        """Remove all partitions."""
+        self._order(do="heal")
 
     def shape(
         self, host: int, *, delay_ms: float = 0.0, mbit_per_s: float = 0.0, loss: float = 0.0, **more: float
@@ -212,6 +211,17 @@ def enter_namespace(path: str) -> None:
     """Move the current thread for good to the host with this `Namespaces.path`."""
     with open(path, "rb") as file:
         _enter(file.fileno())
+
+
+@contextmanager
+def _restored_namespace() -> Iterator[None]:
+    """Return the current thread to its namespace afterwards."""
+    before = _open_own()
+    try:
+        yield
+    finally:
+        _enter(before)
+        os.close(before)
 
 
 def _open_own() -> int:
