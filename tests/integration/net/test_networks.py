@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks.support.internet import DATA_CENTRE, Internet, Site, why_no_internet
 from benchmarks.support.namespaces import Namespaces, why_no_namespaces
 from benchmarks.support.switch import SUBNET, Switch
 from geo_diloco.bench.harness.network import RelayNetwork
@@ -224,6 +225,59 @@ def test_the_switch_exits_with_its_parent() -> None:
         assert Path(f"/proc/{switch}").exists()
         maker.kill()
     wait_until(lambda: not Path(f"/proc/{switch}/exe").exists(), "the switch to end")
+
+
+@pytest.fixture
+def internet() -> None:
+    if reason := why_no_internet():
+        pytest.skip(reason)
+
+
+def datagrams_on(network: Internet, host: int) -> socket.socket:
+    with network.inside(host):
+        made = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+    made.bind(("0.0.0.0", PORT))
+    made.settimeout(LIMIT_S)
+    return made
+
+
+@pytest.mark.usefixtures("internet")
+def test_the_internet_delays_translates_and_cuts_one_direction() -> None:
+    with (
+        Internet(DATA_CENTRE, Site(hosts=2, nat=True), jitter_ms=0, loss=0) as network,
+        datagrams_on(network, 0) as server,
+        datagrams_on(network, 1) as home,
+    ):
+        began = time.monotonic()
+        home.sendto(b"out", (network.address(0), PORT))
+        _, router = server.recvfrom(100)
+        server.sendto(b"in", router)
+        assert home.recv(100) == b"in" and router[0] == network.address(1)
+        assert time.monotonic() - began >= 0.14
+
+        network.cut(network.sites[1], [0], one_way=True)
+        home.sendto(b"lost", (network.address(0), PORT))
+        server.sendto(b"passes", router)
+        assert home.recv(100) == b"passes"
+        network.heal()
+        home.sendto(b"healed", (network.address(0), PORT))
+        assert server.recv(100) == b"healed"
+
+
+@pytest.mark.usefixtures("internet")
+def test_the_internet_loses_packets_only_between_sites() -> None:
+    with (
+        Internet(Site(hosts=2), Site(), round_trip_ms=0, jitter_ms=0, loss=1.0) as network,
+        datagrams_on(network, 0) as sender,
+        datagrams_on(network, 1) as near,
+        datagrams_on(network, 2) as far,
+    ):
+        for host in (2, 1):
+            sender.sendto(b"hello", (network.address(host), PORT))
+        assert near.recv(100) == b"hello"
+        far.settimeout(0.3)
+        with pytest.raises(TimeoutError):
+            far.recv(100)
 
 
 class Dialer:
