@@ -71,7 +71,7 @@ async def _read(relay: str) -> None:
 
 
 @contextmanager
-def _process(*command: str) -> Iterator[subprocess.Popen[str]]:
+def process_of(*command: str) -> Iterator[subprocess.Popen[str]]:
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, cwd=ROOT) as process:
         try:
             yield process
@@ -80,18 +80,18 @@ def _process(*command: str) -> Iterator[subprocess.Popen[str]]:
             process.terminate()
 
 
-def _first_line(process: subprocess.Popen[str]) -> str:
+def first_line(process: subprocess.Popen[str]) -> str:
     assert process.stdout is not None
     return process.stdout.readline()
 
 
 @contextmanager
-def _bootstrap(*flags: str) -> Iterator[tuple[int, str]]:
+def relay_process(*flags: str) -> Iterator[tuple[int, str]]:
     """Yield the process id and the address of a relay."""
     with tempfile.TemporaryDirectory() as state:
         own = "--relay", "--json", "--no-port-mapping", "--state-dir", state
-        with _process(sys.executable, "-m", "geo_diloco", "bootstrap", *own, *flags) as process:
-            yield process.pid, json.loads(_first_line(process))["relay"]
+        with process_of(sys.executable, "-m", "geo_diloco", "bootstrap", *own, *flags) as process:
+            yield process.pid, json.loads(first_line(process))["relay"]
 
 
 def measure_link(rounds: int) -> None:
@@ -100,7 +100,7 @@ def measure_link(rounds: int) -> None:
         for host in (SERVER, CLIENT):
             network.shape(host, delay_ms=LINK.round_trip_ms / 4, mbit_per_s=LINK.mbit_per_s)
         with network.inside(RELAY):
-            _, relay = stack.enter_context(_bootstrap(*network.flags(RELAY), "--http-port", "31331"))
+            _, relay = stack.enter_context(relay_process(*network.flags(RELAY), "--http-port", "31331"))
 
         def mbit_per_s(direction: str, relay: str = "", delay_ms: float = 0.0) -> float:
             network.shape(RELAY, delay_ms=delay_ms, mbit_per_s=LINK.mbit_per_s)
@@ -122,10 +122,10 @@ def measure_link(rounds: int) -> None:
 def _loopback() -> Iterator[tuple[int, int, subprocess.Popen[str], int, str]]:
     """Yield the relay's process id and port, and the reader's process, port and route."""
     with (
-        _bootstrap("--port", "0", "--http-port", "0", "--max-up", "none") as (pid, relay),
-        _process(sys.executable, "-m", "benchmarks.relay", "--read", relay) as reader,
+        relay_process("--port", "0", "--http-port", "0", "--max-up", "none") as (pid, relay),
+        process_of(sys.executable, "-m", "benchmarks.relay", "--read", relay) as reader,
     ):
-        port, route = _first_line(reader).split()
+        port, route = first_line(reader).split()
         yield pid, int(relay.rpartition(":")[2]), reader, int(port), route
 
 
@@ -150,7 +150,7 @@ def _through_socat(target: int, buffer_bytes: int) -> float:
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
     ends = f"TCP-LISTEN:{port},bind=127.0.0.1,reuseaddr", f"TCP:127.0.0.1:{target}"
-    with _process("socat", "-b", str(buffer_bytes), *ends) as socat:
+    with process_of("socat", "-b", str(buffer_bytes), *ends) as socat:
         while socat.poll() is None:
             with suppress(ConnectionRefusedError):
                 return _gbit_per_s(socket.create_connection(("127.0.0.1", port)))
