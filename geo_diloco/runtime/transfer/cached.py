@@ -94,9 +94,9 @@ class _CachedDownload:
             while missing:
                 i = missing.popleft()
                 size = piece_size(self._ref.size, i) + TAG_BYTES
-                async with self._transfers.cache_slots:
-                    data = await self._fetch_piece(f"{cache_url}/{key.name}/{i}", size)
-                await asyncio.to_thread(self._store.append_piece, self._ref, i, 0, key.decrypt(i, data))
+                async with self._transfers.cache_streams.take():
+                    data = await self._fetch_piece(cache_url, f"{key.name}/{i}", size)
+                    await asyncio.to_thread(self._store.append_piece, self._ref, i, 0, key.decrypt(i, data))
 
         try:
             async with asyncio.TaskGroup() as group:
@@ -124,8 +124,11 @@ class _CachedDownload:
             await asyncio.to_thread(self._store.set_index, self._ref, body[CACHE_KEY_BYTES:])
         return CacheKey.from_bytes(body[:CACHE_KEY_BYTES])
 
-    async def _fetch_piece(self, url: str, size: int) -> bytes:
+    async def _fetch_piece(self, cache_url: str, name: str, size: int) -> bytes:
         transfers = self._transfers
+        url = f"{cache_url}/{name}"
+        route = transfers.routes.to(cache_url)
+        began_at = monotonic()
         chunks = []
         async with (
             translate_http_errors(url),
@@ -133,6 +136,7 @@ class _CachedDownload:
             transfers.session.get(url) as answer,
         ):
             await raise_for_status(answer)
+            route.answered(monotonic() - began_at)
             if answer.content_length != size:
                 raise RemoteProtocolError(f"the relay sent {answer.content_length} bytes, expected {size}")
             async for chunk in answer.content.iter_any():
@@ -140,5 +144,7 @@ class _CachedDownload:
                 await transfers.bandwidth.down.take(len(chunk), touch=deadline.touch)
                 transfers.counters.blob_in += len(chunk)
                 transfers.bandwidth.registry.moved(self._progress, len(chunk), f"http://{answer.url.authority}")
+                left = self._progress.total - self._progress.done
+                transfers.cache_streams.moved(len(chunk), left=left, round_trip_s=route.round_trip_s)
                 chunks.append(chunk)
         return b"".join(chunks)

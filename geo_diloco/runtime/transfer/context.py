@@ -5,7 +5,6 @@ Control messages use their own connections and bypass the limits.
 
 from __future__ import annotations
 
-import asyncio
 import math
 import time
 from collections.abc import Callable
@@ -17,12 +16,13 @@ from typing import Any, Literal, cast
 from geo_diloco.runtime.net.client import ByteCounters, Session, make_session
 from geo_diloco.runtime.net.connector import PeerConnector
 from geo_diloco.runtime.net.sockets import congestion_granted
-from geo_diloco.runtime.transfer.routes import STREAMS_MAX, Routes
+from geo_diloco.runtime.transfer.routes import STREAMS_FIRST, STREAMS_MAX, Routes, StreamTuner, TunedStreams
 from geo_diloco.runtime.transfer.throttle import Quota, Shaper
 
 Direction = Literal["up", "down"]
-CACHED_PIECES_MAX = 8
-"""The most pieces that a peer downloads from relays' caches at once."""
+CACHED_PIECES_MAX = 32
+"""The most pieces that a peer downloads from relays' caches at once. A relay's link is faster than a peer's."""
+_CACHE_TUNER = StreamTuner(streams_min=STREAMS_FIRST, streams_max=CACHED_PIECES_MAX)
 SHOWN_MAX = 64
 IDLE_S = 10.0
 """A transfer that another peer requested is considered over after this long without progress."""
@@ -208,7 +208,7 @@ class TransferContext:
     counters: ByteCounters = field(default_factory=ByteCounters)
     bandwidth: BandwidthLimits = field(default_factory=BandwidthLimits)
     routes: Routes = field(default_factory=Routes)
-    cache_slots: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(CACHED_PIECES_MAX))
+    cache_streams: TunedStreams = field(default_factory=lambda: TunedStreams(_CACHE_TUNER))
 
     def streams_allowed(self, url: str) -> int:
         """Return how many blob requests the server at `url` lets this peer have open."""

@@ -6,9 +6,12 @@ transfer starts with the number that worked last. Nothing is persisted, because 
 
 from __future__ import annotations
 
+import asyncio
 import random
 import time
-from collections.abc import Callable, Sequence
+from collections import deque
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
 
 from geo_diloco.common.retry import Backoff
@@ -58,6 +61,8 @@ class StreamTuner:
     """Whether the warm-up window for the current stream count has passed."""
     tries_fewer_next: bool = False
     """Whether the next trial uses fewer streams instead of more."""
+    streams_min: int = 1
+    streams_max: int = STREAMS_MAX
 
     def after_window(self, moved: int, elapsed_s: float, *, left: int) -> StreamTuner:
         """Return the state after a window in which all streams were busy and moved `moved` bytes, with `left` to go."""
@@ -78,7 +83,7 @@ class StreamTuner:
 
     def _try_more(self, at: int, rate: float) -> StreamTuner:
         """Accept `at` streams and start a trial with twice as many."""
-        more = min(STREAMS_MAX, 2 * at)
+        more = min(self.streams_max, 2 * at)
         if more == at:
             return replace(self, streams=at, settled=at, rate=rate, windows_to_trial=self.pause)
         return replace(self, streams=more, settled=at, rate=rate, is_warmed_up=False)
@@ -86,8 +91,8 @@ class StreamTuner:
     def _try_fewer(self, rate: float) -> StreamTuner:
         """Accept the reduced stream count and start a trial with half as many."""
         at = self.streams
-        if at == 1:
-            return replace(self, settled=1, rate=rate, windows_to_trial=self.pause, tries_fewer_next=False)
+        if at == self.streams_min:
+            return replace(self, settled=at, rate=rate, windows_to_trial=self.pause, tries_fewer_next=False)
         return replace(self, streams=at // 2, settled=at, rate=rate, is_warmed_up=False)
 
     def _revert(self) -> StreamTuner:
@@ -98,7 +103,7 @@ class StreamTuner:
             windows_to_trial=self.pause,
             pause=min(PAUSE_WINDOWS_MAX, 2 * self.pause),
             is_warmed_up=False,
-            tries_fewer_next=self.streams > self.settled and self.settled > 1,
+            tries_fewer_next=self.streams > self.settled and self.settled > self.streams_min,
         )
 
     def _after_steady_window(self, rate: float) -> StreamTuner:
@@ -107,7 +112,7 @@ class StreamTuner:
         known = (self.rate + rate) / 2
         if self.windows_to_trial > 1:
             return replace(self, windows_to_trial=self.windows_to_trial - 1, rate=known)
-        if self.tries_fewer_next or self.streams == STREAMS_MAX:
+        if self.tries_fewer_next or self.streams == self.streams_max:
             return replace(self, streams=self.streams // 2, rate=known, is_warmed_up=False)
         return self._try_more(self.streams, known)
 
@@ -227,3 +232,52 @@ class Routes:
             weight = max(_WEIGHT_MIN, (route.bytes_per_s or mean) / mean)
             keys[url] = (self.is_backed_off(url), -(self._rng.random() ** (1 / weight)))
         return sorted(routes, key=keys.__getitem__)
+
+
+class TunedStreams:
+    """Lets several transfers share a number of streams, in order of arrival, and tunes that number.
+
+    It suits requests of a fixed size. Use it from the event loop's thread only.
+    """
+
+    def __init__(self, tuner: StreamTuner) -> None:
+        self.tuner = tuner
+        self._num_busy = 0
+        self._waiting: deque[asyncio.Future[None]] = deque()
+        self._window_at: float | None = None
+        """When the measurement window began. None unless exactly the tuner's number of streams has been busy since."""
+        self._window_moved = 0
+
+    @asynccontextmanager
+    async def take(self) -> AsyncIterator[None]:
+        """Wait for a stream, and hold it within the block."""
+        turn = asyncio.get_running_loop().create_future()
+        self._waiting.append(turn)
+        self._admit()
+        try:
+            await turn
+            yield
+        finally:
+            if not turn.cancelled():
+                self._num_busy -= 1
+                self._admit()
+
+    def moved(self, size: int, *, left: int, round_trip_s: float) -> None:
+        """Record bytes of a transfer that has `left` to go, and choose the number of streams at the end of a window."""
+        now = time.monotonic()
+        self._window_moved += size
+        if self._window_at is not None and self._num_busy == self.tuner.streams:
+            if now - self._window_at < window_s(round_trip_s):
+                return
+            self.tuner = self.tuner.after_window(self._window_moved, now - self._window_at, left=left)
+            self._admit()
+        self._window_at = now if self._num_busy == self.tuner.streams else None
+        self._window_moved = 0
+
+    def _admit(self) -> None:
+        if not self._num_busy:
+            self._window_at = None
+        while self._waiting and self._num_busy < self.tuner.streams:
+            if not (turn := self._waiting.popleft()).cancelled():
+                self._num_busy += 1
+                turn.set_result(None)

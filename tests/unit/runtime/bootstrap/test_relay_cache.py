@@ -16,6 +16,7 @@ from geo_diloco.runtime.storage.store import PIECE_BYTES, BlobStore
 from geo_diloco.runtime.transfer import cached
 from geo_diloco.runtime.transfer.context import TransferContext
 from geo_diloco.runtime.transfer.fetch import Source, fetch_blob
+from geo_diloco.runtime.transfer.routes import TunedStreams
 from geo_diloco.runtime.wire.cache import CacheKey
 from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.relay import Challenge
@@ -71,6 +72,17 @@ def test_a_blob_leaves_its_server_once_for_clients_that_come_together_or_later(t
         assert not any(bytes(piece.data[:32]) in BLOB for piece in held_pieces(site))
 
     run_with_relay(scenario, bytes_per_s=10**8)
+
+
+def test_a_download_from_the_cache_tunes_its_streams(tmp_path, monkeypatch):
+    moved = []
+    monkeypatch.setattr(TunedStreams, "moved", lambda self, size, left, round_trip_s: moved.append((size, left)))
+
+    async def scenario(site):
+        await (await Origin.start(site, tmp_path)).download()
+        assert sum(size for size, _ in moved) >= len(BLOB) and moved[0][1] > moved[-1][1] == 0
+
+    run_with_relay(scenario)
 
 
 def test_a_neighbour_of_the_server_does_not_use_the_cache(tmp_path):
