@@ -70,6 +70,15 @@ class AccessPolicy:
     def revokes(self, peer: PeerId, invite: str = "") -> bool:
         return peer in self.revoked_peers or invite in self.revoked_invites
 
+    def ends_access_of(self, earlier: AccessPolicy) -> bool:
+        """Return whether this policy may refuse a peer that an earlier one admitted."""
+        return not (
+            self.generation == earlier.generation
+            and set(self.revoked_peers) <= set(earlier.revoked_peers)
+            and set(self.revoked_invites) <= set(earlier.revoked_invites)
+            and set(self.kept) >= set(earlier.kept)
+        )
+
     def kept_rights(self, peer: PeerId) -> Rights | None:
         """Return the peer's rights if it is listed in `kept`. The caller must still check revocation and expiry."""
         return next((each for each in self.kept if each.peer == peer), None)

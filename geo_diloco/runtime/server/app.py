@@ -10,7 +10,7 @@ import asyncio
 import errno
 import json
 from collections.abc import Callable, Iterable
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from typing import Any, Protocol
 
 from aiohttp import web
@@ -194,6 +194,8 @@ class HttpServer:
         self._bound: tuple[str, int] | None = None
         self._registration: Registration | None = None
         self._supplier: CacheSupplier | None = None
+        self._offered_under = self._access.policy.current
+        """The newest access policy that the relay's cache follows."""
         self._status_at: float | None = None
         self._status_body = b""
         self._nonces = NonceRegistry()
@@ -257,6 +259,7 @@ class HttpServer:
         """Accept connections through a relay too. Call it after `start`. See `Registration.start` for the errors."""
         assert self._listener is not None
         self._supplier = CacheSupplier(relay, self._bandwidth, self.counters)
+        self._access.policy.listeners.append(self._policy_changed)
         self._registration = Registration(
             relay,
             self._identity,
@@ -267,6 +270,11 @@ class HttpServer:
             on_wanted=self._supplier.supply,
         )
         await self._registration.start(self._limiter.make_protocol, on_change)
+
+    def _policy_changed(self) -> None:
+        earlier, self._offered_under = self._offered_under, self._access.policy.current
+        if self._supplier is not None and self._offered_under.ends_access_of(earlier):
+            self._supplier.withdraw_offers()
 
     def _offer(self, ref: BlobRef, store: BlobStore) -> CacheKey | None:
         if self._supplier is None or self._registration is None or not self._registration.has_cache:
@@ -283,6 +291,8 @@ class HttpServer:
         if self._registration is not None:
             await self._registration.stop()
         if self._supplier is not None:
+            with suppress(ValueError):  # already stopped
+                self._access.policy.listeners.remove(self._policy_changed)
             await self._supplier.close()
         for link in list(self._all_links):
             link.close("leaving", code=CLOSE_LEAVING)

@@ -55,6 +55,11 @@ class CacheSupplier:
             self._offers.popitem(last=False)
         return key
 
+    def withdraw_offers(self) -> None:
+        """Give every blob a new name and key, so that the names which clients know make this server send nothing."""
+        self._secret = secrets.token_bytes(KEY_BYTES)
+        self._offers.clear()
+
     def supply(self, wanted: Wanted) -> None:
         """Send a piece in the background. The relay gives up by itself on one that does not come."""
         if wanted.name in self._offers and len(self._uploads) < UPLOADS_MAX:

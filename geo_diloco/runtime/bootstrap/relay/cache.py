@@ -19,6 +19,7 @@ from aiohttp import web
 from geo_diloco.errors import BlobError
 from geo_diloco.runtime.bootstrap.relay.bandwidth import FairBandwidth, RunTraffic
 from geo_diloco.runtime.net.client import Deadline
+from geo_diloco.runtime.net.limits import address_of, network_of
 from geo_diloco.runtime.server.responses import Refusal, read_body, write_response
 from geo_diloco.runtime.storage.pieces import PIECE_BYTES
 from geo_diloco.runtime.wire.cache import TAG_BYTES
@@ -30,6 +31,8 @@ ENTRY_BYTES = 1 << 10
 """What a piece counts beyond its bytes, so that their number is bounded too."""
 ASKED_MAX = 1024
 """The most pieces that one server has been asked for and has not begun to send."""
+ASKED_PER_CLIENT_MAX = 128
+"""The most of them that one client address has caused. Anyone may ask for a name that does not exist."""
 CHUNK_BYTES = 64 << 10
 
 PieceId = tuple[str, int]
@@ -38,6 +41,8 @@ PieceId = tuple[str, int]
 
 @dataclass(eq=False)
 class _Piece:
+    client: str
+    """The address that asked for it first."""
     size: int = 0
     """The length that the server declared; 0 until it begins to send."""
     data: bytearray = field(default_factory=bytearray)
@@ -120,7 +125,8 @@ class PieceCache:
         if server is None:
             raise Refusal(404, "offline", "no server with a cache is registered under that route")
         piece_id = request.match_info["name"], int(request.match_info["piece"])
-        piece = server.held.get(piece_id) or server.asked.get(piece_id) or self._ask(server, piece_id)
+        client = network_of(address_of(request.transport))
+        piece = server.held.get(piece_id) or server.asked.get(piece_id) or self._ask(server, piece_id, client)
         while not (piece.size or piece.is_dropped):
             await piece.changed.wait()
         if piece.is_dropped:
@@ -134,11 +140,13 @@ class PieceCache:
             before_chunk=partial(self._pay, server.traffic),
         )
 
-    def _ask(self, server: _ServerCache, piece_id: PieceId) -> _Piece:
+    def _ask(self, server: _ServerCache, piece_id: PieceId, client: str) -> _Piece:
+        if sum(piece.client == client for piece in server.asked.values()) >= ASKED_PER_CLIENT_MAX:
+            raise Refusal(429, "over-limit", "the server has not answered earlier requests from this address")
         if len(server.asked) >= ASKED_MAX:
             raise Refusal(503, "full", "the server has not answered earlier requests")
         ticket = secrets.token_hex(16)
-        piece = server.asked[piece_id] = _Piece()
+        piece = server.asked[piece_id] = _Piece(client)
         self._tickets[ticket] = server, piece_id
         asyncio.get_running_loop().call_later(ACCEPT_S, self._expire, ticket)
         server.ask(Wanted(ticket=ticket, name=piece_id[0], piece=piece_id[1]))

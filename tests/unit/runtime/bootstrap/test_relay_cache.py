@@ -189,14 +189,88 @@ def test_the_relay_takes_only_pieces_that_it_asked_for(tmp_path):
     run_with_relay(scenario)
 
 
+def test_one_client_cannot_take_the_waiting_slots_of_others(tmp_path, monkeypatch):
+    monkeypatch.setattr(cache, "ASKED_PER_CLIENT_MAX", 3)
+    monkeypatch.setattr(cache, "ASKED_MAX", 6)
+    monkeypatch.setattr(cache, "ACCEPT_S", 1.0)
+
+    async def scenario(site):
+        origin = await Origin.start(site, tmp_path)
+        session = await site.session("127.0.6.9")
+
+        async def status_of(piece):
+            url = f"{site.address.bootstrap_url}/v1/cache/{route_of(origin.peer.identity.peer_id)}/{'0' * 32}/{piece}"
+            async with session.get(url) as response:
+                return response.status
+
+        unknown = asyncio.gather(*(status_of(piece) for piece in range(6)))
+        await until(lambda: len(site.relay.cache._tickets) >= 3)
+        await origin.download()
+        assert len(held_pieces(site)) == 3
+        assert sorted(await unknown) == [404] * 3 + [429] * 3
+
+    run_with_relay(scenario)
+
+
+async def private_origin(site, tmp_path):
+    private = Site(tmp_path / "server")
+    origin = HttpServer(private.port, private.access.own.identity, private.store, access=private.access)
+    await origin.start(NEAR, 0)
+    site.stack.push_async_callback(origin.stop)
+    await origin.register(site.address)
+    return private, origin
+
+
+@pytest.mark.parametrize(
+    ("change", "is_withdrawn"),
+    [
+        ({"revoked_peers": ("ab" * 32,)}, True),
+        ({"revoked_invites": ("ab" * 32,)}, True),
+        ({"generation": 1}, True),
+        ({"retiring": ("ab" * 32,)}, False),
+    ],
+)
+def test_a_name_from_before_a_revocation_makes_the_server_send_nothing(tmp_path, monkeypatch, change, is_withdrawn):
+    monkeypatch.setattr(cache, "ACCEPT_S", 0.5)
+
+    async def scenario(site):
+        private, origin = await private_origin(site, tmp_path)
+        ref = private.store.put(b"the base model")
+        old = origin._offer(ref, private.store)
+        private.publish(**change)
+        assert (origin._offer(ref, private.store).key != old.key) == is_withdrawn
+        url = f"{site.address.bootstrap_url}/v1/cache/{route_of(private.access.own.identity.peer_id)}/{old.name}/0"
+        async with (await site.session()).get(url) as response:
+            await response.read()
+        assert (response.status, origin.counters.blob_out > 0) == ((404, False) if is_withdrawn else (200, True))
+
+    run_with_relay(scenario)
+
+
+def test_a_download_returns_to_the_cache_after_its_name_is_withdrawn(tmp_path, monkeypatch):
+    monkeypatch.setattr(cache, "ACCEPT_S", 0.5)
+
+    async def scenario(site):
+        origin = await Origin.start(site, tmp_path)
+        own = origin.peer.server._supplier
+
+        def offer_once(ref, store):
+            del own.offer
+            key = own.offer(ref, store)
+            own.withdraw_offers()
+            return key
+
+        own.offer = offer_once
+        await origin.download()
+        assert len(held_pieces(site)) == 3 and origin.copies_sent == 1
+
+    run_with_relay(scenario)
+
+
 def test_a_revoked_member_gets_no_key_and_its_old_one_opens_nothing_new(tmp_path):
     async def scenario(site):
-        private = Site(tmp_path / "server")
+        private, origin = await private_origin(site, tmp_path)
         identity = private.access.own.identity
-        origin = HttpServer(private.port, identity, private.store, access=private.access)
-        await origin.start(NEAR, 0)
-        site.stack.push_async_callback(origin.stop)
-        await origin.register(site.address)
         session = await site.stack.enter_async_context(make_session(dial_from=FAR))
         member = private.guest("learner")
         sign_requests(session, member)
