@@ -86,7 +86,6 @@ class Reconnector:
         self._tried: dict[str, int] = {}
         """The number of the last dial to each peer id or URL."""
         self._dial_count = 0
-        self._is_up = False
         self._is_leaving = False
         self.refused: RefusedError | None = None
 
@@ -97,6 +96,10 @@ class Reconnector:
     def connection(self) -> int:
         """A number that identifies the current connection, or 0 while there is none."""
         return self._dial_count if self._is_up else 0
+
+    @property
+    def _is_up(self) -> bool:
+        return any(dial.is_up for dial in self._dials)
 
     def leave(self) -> None:
         """Stop searching, and leave the current connection open until it ends."""
@@ -139,6 +142,10 @@ class Reconnector:
         try:
             async with aclosing(self._places()) as places:
                 async for place in places:
+                    if self._is_up:  # a slow dial connected during the lookup, and a new one would replace it
+                        has_lasted |= await self._wait_for_dial(self._dials[-1], timeout_s=SLOW_S)
+                        if self._is_interrupted():
+                            return has_lasted
                     has_lasted |= await self._wait_for_dial(self._start_dial(place), timeout_s=SLOW_S)
                     if self._is_interrupted():
                         return has_lasted
@@ -219,8 +226,7 @@ class Reconnector:
     def _remove_dial(self, dial: _Dial) -> bool:
         """Remove an ended dial and log why it ended. Return whether its connection lasted `LASTED_S`."""
         self._dials.remove(dial)
-        if dial.is_up:
-            self._is_up = False
+        if dial.is_up and not self._is_up:
             self._sources.lost()
         reason = self._end_reason(dial)
         if reason and not self._is_leaving:
@@ -237,7 +243,6 @@ class Reconnector:
         """Cancel all dials and close any connection."""
         await cancel_all([dial.task for dial in self._dials])
         if self._is_up:
-            self._is_up = False
             self._sources.lost()
         self._dials.clear()
 
@@ -249,7 +254,6 @@ class Reconnector:
                 other.task.cancel()
         dial.is_up = True
         dial.place = (peer, pinned(dial.place[1], peer))
-        self._is_up = True
         self._sources.set_presumed_syncer(dial.place[1])
 
     def welcomed_by(self, peer: PeerId) -> None:

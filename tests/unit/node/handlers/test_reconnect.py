@@ -369,6 +369,43 @@ def test_slow_dial_that_connects_cancels_the_next_one(monkeypatch: pytest.Monkey
     with_peer(monkeypatch, script)
 
 
+def test_a_dial_that_connects_during_a_lookup_stays_the_connection(monkeypatch: pytest.MonkeyPatch) -> None:
+    slow_dials(monkeypatch)
+
+    async def script(it: Peer) -> None:
+        async def look_up() -> list[tuple[PeerId | None, str]]:
+            it.slow["a:1"].set()
+            await asyncio.sleep(0.1)
+            return [(BOB, "b:1")]
+
+        it.reconnector._look_up = look_up
+        it.slow["a:1"] = asyncio.Event()
+        it.roster = [(ANN, "a:1")]
+        connection, _ = it.up("a:1"), it.up("b:1")
+        await asyncio.sleep(0.3)
+        assert it.dialed == it.found == ["a:1"] and it.reconnector.connection > 0
+        connection.set_result("lost")
+        await it.wait_dialed("a:1", "b:1")
+
+    with_peer(monkeypatch, script)
+
+
+def test_the_end_of_a_superseded_connection_leaves_the_other_one_up(monkeypatch: pytest.MonkeyPatch) -> None:
+    slow_dials(monkeypatch)
+
+    async def script(it: Peer) -> None:
+        it.slow = {"a:1": asyncio.Event(), "b:1": asyncio.Event()}
+        it.roster = [(ANN, "a:1"), (BOB, "b:1")]
+        await it.wait_dialed("a:1", "b:1")
+        it.reconnector._dials[0].is_up = True
+        it.up("b:1")
+        it.slow["b:1"].set()
+        await asyncio.sleep(0.1)
+        assert it.found == ["b:1"] and it.reconnector.connection > 0
+
+    with_peer(monkeypatch, script)
+
+
 def test_pending_dials_are_not_repeated(monkeypatch: pytest.MonkeyPatch) -> None:
     slow_dials(monkeypatch)
 
