@@ -12,7 +12,7 @@ import threading
 import time
 import traceback
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -62,6 +62,8 @@ class EventLog:
         self._stream = stream
         self._clock = clock
         self._last: dict[str, str] = {}
+        self._warned: set[str] = set()
+        """The first words of the topics whose warnings were shown, and are not resolved."""
 
     def note(
         self,
@@ -71,6 +73,7 @@ class EventLog:
         level: Level = "info",
         cause: BaseException | str | None = None,
         brief: str = "",
+        resolves: Collection[str] = (),
         **fields: object,
     ) -> None:
         """Log a message, unless it repeats the topic's previous message.
@@ -79,16 +82,24 @@ class EventLog:
         not logged: `is_redundant` uses it to avoid reporting the same full disk many times.
 
         If `brief` is given, the stream shows it in place of `text`, unless the log's level is debug.
+
+        `resolves` has the first words of the topics whose trouble this message ends. If a warning on one of them was
+        shown, this message is shown too, whatever the log's level.
         """
-        if self._last.get(topic) == text:
+        ends_warning = not self._warned.isdisjoint(resolves)
+        if self._last.get(topic) == text and not ends_warning:
             return
+        self._warned.difference_update(resolves)
         if len(self._last) >= TOPICS_MAX:
             self._last.clear()
+            self._warned.clear()
         self._last[topic] = text
         if level in ("warning", "error") and cause is not None and self.is_redundant(topic, cause):
             level = "debug"
-        if _RANK[level] < self._rank:
+        if _RANK[level] < self._rank and not ends_warning:
             return
+        if _RANK[level] >= _RANK["warning"]:
+            self._warned.add(topic.partition(" ")[0])
         shown = brief if brief and self._rank > _RANK["debug"] else text
         if self.owner_folder:
             text = text.replace("RUN_DIR", self.owner_folder)

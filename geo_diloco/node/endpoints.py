@@ -197,7 +197,7 @@ class Endpoints:
 
     def _log_relay(self, endpoint: str, failure: ConnectError | None) -> None:
         if failure is None:
-            self._ctx.log.note("relay", f"accepting connections through the relay at {endpoint}")
+            self._ctx.log.note("relay", f"accepting connections through the relay at {endpoint}", resolves=("relay",))
         else:
             self._ctx.log.note("relay", f"{endpoint}: {failure}; trying again", level="warning")
 

@@ -30,6 +30,21 @@ def test_a_repeated_message_is_logged_again_after_forget() -> None:
     assert lines_of(stream) == ["syncer: following ab"] * 2
 
 
+def test_the_line_that_resolves_a_shown_warning_is_shown_too() -> None:
+    stream = io.StringIO()
+    log = EventLog(stream=stream, level="warning")
+    log.note("syncer", "connected", resolves=("link",))
+    log.note("link a:1", "no syncer here", level="debug")
+    log.note("disk", "full", level="warning")
+    log.note("syncer", "connected quietly", resolves=("link",))
+    for address in ("a:1", "b:1"):
+        log.note(f"link {address}", "lost", level="warning")
+        log.note("syncer", "connected again", resolves=("link",))
+    log.note("syncer", "connected to another", resolves=("link",))
+    again = "syncer: connected again"
+    assert lines_of(stream) == ["disk: full", "link a:1: lost", again, "link b:1: lost", again]
+
+
 def test_control_characters_do_not_reach_the_terminal(tmp_path: Path) -> None:
     stream = io.StringIO()
     EventLog(tmp_path / "log", stream=stream).note("learners", "\x1b[2Jbox\nforged: line trains here")

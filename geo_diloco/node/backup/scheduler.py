@@ -241,7 +241,7 @@ class BackupScheduler:
             )
             self._repository.add_backup(pinned.stored.snapshot, pinned.files, sealed, on_weights)
         self._saved, self._last_success = head, (time.time(), commits)
-        ctx.log.note("backup", f"saved commit {commits} to {self._url}")
+        ctx.log.note("backup", f"saved commit {commits} to {self._url}", resolves=("backup",))
 
     def _write_assets(self, on_part: Callable[[int], None]) -> None:
         ctx = self._ctx

@@ -72,7 +72,8 @@ class ResyncHandler:
                 await backoff.wait()
                 event = await self._from_own_disk(fragment, version)  # a peer may have sent the missing update
                 if event is not None:
-                    self._ctx.log.note("damage", f"fragment {fragment} is repaired, and nothing was lost")
+                    text = f"fragment {fragment} is repaired, and nothing was lost"
+                    self._ctx.log.note("damage", text, resolves=("chain", "damage"))
         return event
 
     # ---- from local files

@@ -278,7 +278,7 @@ class Node(ABC):
         """Log that a syncer has admitted this peer, which also resolves any earlier warning of a lost connection."""
         again = " again" if self._followed == peer else ""
         where = f" ({address})" if address else ""
-        self.ctx.log.note("syncer", f"connected{again} to the syncer {peer[:8]}{where}")
+        self.ctx.log.note("syncer", f"connected{again} to the syncer {peer[:8]}{where}", resolves=("link", "election"))
         self._followed = peer
 
     # ---- background tasks

@@ -113,7 +113,7 @@ class ProgressLogger:
         if self._serves != was_serving:
             self._connected = None
             if self._serves and was_serving is False:
-                self._log.note("syncer", "this peer is now the syncer")
+                self._log.note("syncer", "this peer is now the syncer", resolves=("link", "election"))
         if self._serves:
             self._log_learner_changes(status.learners)
             self._log_first_commit(status)
