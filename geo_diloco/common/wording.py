@@ -157,9 +157,9 @@ _TEMPLATES: dict[Code[*tuple[Any, ...]], str] = {
     Why.LAST_ATTEMPT: "last attempt: {reason}",
     Why.CHAIN_CHANGED: "the chain changed during the election",
     Why.ELECTORS_MISSING: (
-        "no syncer answers, and an election needs {needed} more of these electors: {peers:, |.8}. Check the "
-        "network and any relay, or restart them; if they are permanently lost, the owner can run "
-        "`geo-diloco reform RUN_DIR --electors all-live`"
+        "no syncer answers, and an election needs {needed} more of these electors: {peers:, |.8}. Check this "
+        "machine's connection and any relay, since the run may be going on elsewhere. Otherwise restart those "
+        "electors, or see `geo-diloco status`"
     ),
     Why.TERM_IMPLAUSIBLE: "ignoring a message from {peer:.8}, whose term {term} is implausibly high",
     Why.PEER_IN_HIGHER_TERM: "{peer:.8} is in a higher term",

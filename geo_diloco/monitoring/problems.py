@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import takewhile
 from statistics import median_high
 from typing import Literal
@@ -32,6 +32,7 @@ METRIC_SWEEPS = 2
 """After this many merges of each fragment, the selected metric should be among the reported ones."""
 _EVALUATION_PREFIXES = ("eval", "val", "test")
 _REFORM = "`geo-diloco reform RUN_DIR --electors all-live --force`"
+_CUT_OFF = "Check that machine's connection: if it is cut off, the run may be going on without it."
 _CONNECTION_CODES = frozenset(
     {
         *("no_syncer", "new_syncer", "no_majority", "disconnected", "commits_blocked", "not_durable"),
@@ -48,7 +49,8 @@ REMEDIES = {
     "starting": "Loading a large model or corpus takes minutes; if it takes longer, check the logs.",
     "no_syncer": "Wait for the election. If it does not end, restart the founder or a standby in its folder.",
     "new_syncer": "Wait; running learners reconnect by themselves.",
-    "no_majority": "Restart the missing electors. If they are lost: `geo-diloco reform RUN_DIR --electors all-live`.",
+    "no_majority": f"{_CUT_OFF} Otherwise restart the missing electors. Only if they are lost for good: "
+    "`geo-diloco reform RUN_DIR --electors all-live`.",
     "disconnected": "Wait; the syncer may be changing. If this lasts, run `geo-diloco doctor INVITE` on that machine.",
     "commits_blocked": "Check the disks and links of the syncer and the other electors.",
     "not_durable": "Check the disks and links of those electors. Restart a standby that is stuck, or stop it.",
@@ -80,7 +82,8 @@ REMEDIES = {
     "relay_slow": "Raise the bootstrap's --max-up, or lengthen the interval.",
     "relay_unsupported": f"Upgrade those peers to geo-diloco {RELAY_SINCE} or newer, and start them again.",
     "standby_slow": "Give it a faster link or more cores, or restart it with --no-mirror so that it only stands by.",
-    "bootstraps_silent": "Restart a bootstrap, or give new peers --contact HOST:PORT of the syncer.",
+    "bootstraps_silent": "Check that peer's connection. Then restart a bootstrap, or give new peers --contact "
+    "HOST:PORT of the syncer.",
     "backup_overdue": "Check the syncer's log, and the space and credentials of the backup location.",
 }
 
@@ -123,6 +126,16 @@ def _has_relay_just_returned(status: RunStatus) -> bool:
     return returned_s is not None and returned_s < PATIENCE_S
 
 
+def bootstraps_silent_since(status: RunStatus) -> float | None:
+    """Return since when no bootstrap has answered, or None.
+
+    A relay is a bootstrap. A peer notices its return within seconds, but pings the bootstraps only once a minute.
+    """
+    since = status.bootstraps.silent_since
+    has_relay = status.relay is not None and not status.relay.problem
+    return since if since is not None and 0 < since < 1e11 and not has_relay else None
+
+
 def find_problems(status: RunStatus) -> Iterator[Problem]:
     """Yield the root cause if the run is delayed, and then risks such as an unreachable standby or a late backup."""
     found = list(_run_problems(status))
@@ -151,7 +164,7 @@ def _run_problems(status: RunStatus) -> Iterator[Problem]:
         yield missing
     if names := ", ".join(each.peer[:8] for each in status.slow_standbys if each.fragments_max == 0):
         yield problem("standby_slow", "degraded", f"Standby {names} is too slow to share the merge.")
-    if status.bootstraps.count and 0 < (status.bootstraps.silent_since or 0) < 1e11:
+    if status.bootstraps.count and bootstraps_silent_since(status):
         yield problem("bootstraps_silent", "degraded", "No bootstrap answers, so new peers may not find the run.")
     if (backup := status.backup) and backup.pending_s > 3 * backup.every_s + 600:
         yield problem("backup_overdue", "degraded", f"No backup has succeeded for {duration_text(backup.pending_s)}.")
@@ -255,8 +268,10 @@ def _majority_problem(status: RunStatus) -> Problem | None:
     missing = [each.peer[:8] for each in electors if not each.here]
     if not missing or 2 * len(missing) < len(electors):
         return None
-    cause = f"The electors have no majority: {len(missing)} of {len(electors)} missing ({', '.join(missing)})."
-    remedy = "" if is_election_overdue(status) else "Wait a minute; electors that are running reconnect by themselves."
+    remedy = "" if is_election_overdue(status) else f"Wait a minute; electors reconnect by themselves. {_CUT_OFF}"
+    is_alone = all(each.peer == status.peer for each in electors if each.here)
+    reach = "none of the other electors" if is_alone else "too few electors for a majority"
+    cause = f"Peer {status.peer[:8]} reaches {reach}: {len(missing)} of {len(electors)} missing ({', '.join(missing)})."
     return problem("no_majority", "stalled", cause, remedy)
 
 
@@ -268,8 +283,9 @@ def _follower_problem(status: RunStatus) -> Problem | None:
         if status.activity.idle_s < PATIENCE_S and status.activity.commit_age_s is None:
             return problem("no_syncer", "starting", f"Standby {status.peer[:8]} is looking for the syncer.")
         why = brief_sentence(election.candidacy, election.candidacy_code, otherwise="an election has yet to succeed")
-        electing = problem("no_syncer", "stalled", f"The run has no syncer: {why}.")
-        return electing if is_recent else _majority_problem(status) or electing
+        if (minority := _majority_problem(status)) is None:
+            return problem("no_syncer", "stalled", f"The run has no syncer: {why}.")
+        return replace(minority, code="no_syncer") if is_recent else minority
     if status.connected is False and election and election.follows:
         cause = f"Syncer {election.follows[:8]} does not answer standby {status.peer[:8]}."
         remedy = "Wait. If the syncer is down, an election begins when its lease expires."

@@ -247,7 +247,7 @@ def _served_lines(status: RunStatus, election: ElectionInfo) -> list[str]:
     follows = election.follows
     if follows is not None:
         return [f"{asked}, follows {follows[:8]}, which did not answer: {plain_text(election.vote)}"]
-    return [f"the run has no syncer, according to {asked}: {plain_text(election.candidacy)}"]
+    return [f"{asked}, reaches no syncer: {plain_text(election.candidacy)}"]
 
 
 def _lease_text(lease_ms: int) -> str:
@@ -279,9 +279,9 @@ def _missing_lines(status: RunStatus, election: ElectionInfo) -> list[str]:
     back = needed - (len(seats) - len(gone))
     return [
         said,
-        f"a majority of electors is missing: nothing is committed until {back} of them {'is' if back == 1 else 'are'} "
-        "back. If they are permanently lost, the owner can replace them: geo-diloco reform RUN_DIR --electors "
-        "all-live",
+        f"this peer reaches no majority, and commits nothing until {back} of them {'is' if back == 1 else 'are'} back. "
+        "If it is cut off, the run may be going on without it. Only if they are permanently lost should the owner "
+        "replace them: geo-diloco reform RUN_DIR --electors all-live",
     ]
 
 
@@ -314,10 +314,10 @@ def _unreachable_lines(election: ElectionInfo) -> list[str]:
 
 
 def _bootstrap_lines(status: RunStatus) -> list[str]:
+    from geo_diloco.monitoring.problems import bootstraps_silent_since
     from geo_diloco.runtime.discovery.directory import silence_text
 
-    since = status.bootstraps.silent_since
-    if since is None or not 0 < since < 1e11:
+    if (since := bootstraps_silent_since(status)) is None:
         return []
     if not status.bootstraps.count:
         return ["the DHT address in this peer's invite does not answer; new peers may need --contact HOST:PORT"]

@@ -172,7 +172,7 @@ class ProgressLogger:
                 None: "not yet reached by the syncer",
             }[status.election.dialled if status.election else None]
             return f"a standby, {state}; {run}; {self._syncer_text(status)}"
-        return f"a standby, and the run has no syncer: {brief_text_of(status.election.candidacy)}; {run}"
+        return f"a standby that reaches no syncer: {brief_text_of(status.election.candidacy)}; {run}"
 
     def _learners_text(self, status: PeerStatus) -> str:
         connected = [each for each in status.learners if each.connected]

@@ -120,7 +120,8 @@ def translate_relay_errors() -> Iterator[None]:
     except ProxyTargetError as exc:
         raise RelayDownError(f"the relay does not answer: {exc.problem}", exc.remedy) from exc
     except (OSError, EOFError, UnicodeError) as exc:
-        remedy = "check that `geo-diloco relay` or the bootstrap is running, and that the address's TCP port is open"
+        own = "" if isinstance(exc, ConnectionError | EOFError) else "this machine's connection, "
+        remedy = f"check {own}that `geo-diloco relay` or the bootstrap is running, and that its TCP port is open"
         raise RelayDownError(f"the relay does not answer ({_cause(exc)})", remedy) from exc
 
 

@@ -108,7 +108,7 @@ def test_a_standby_says_whom_it_follows_or_that_nobody_serves() -> None:
     assert not any("do not answer" in line or "no learners" in line for line in lines), "it can't know"
     gone = [seat(A, heard_ms=None, here=False), seat(B, heard_ms=None, here=False), seat(C)]
     lines = said(standby | OVERDUE | {"served_by": None}, role="peer", electors=gone, standbys=[seat(C)])
-    assert "the run has no syncer, according to efefefef, a standby: 1 of the 2 electors needed are here" in lines
+    assert "efefefef, a standby, reaches no syncer: 1 of the 2 electors needed are here" in lines
     assert any("geo-diloco reform" in line for line in lines)
 
 

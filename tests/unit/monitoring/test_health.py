@@ -120,6 +120,7 @@ def status(changes):
         (relayed(held_share=0.5) | {"bottleneck": {"code": "egress", "for_s": 900.0}}, "degraded relay_slow"),
         (relayed() | {"bottleneck": {"code": "egress", "for_s": 900.0}}, "degraded overloaded"),
         (RELAY_DOWN | {"bootstraps": {"count": 1, "silent_since": 1.0}}, "degraded relay_down"),
+        (relayed(returned_s=90.0) | {"bootstraps": {"count": 1, "silent_since": 1.0}}, "healthy"),
         (RELAY_DOWN | learner("away"), "stalled relay_down"),
         (RELAY_DOWN | {"role": "follower", "election": election(role="peer")}, "stalled relay_down"),
         (RELAY_DOWN | {"disk_full": "1 MB left"}, "stalled disk_full relay_down"),
@@ -166,6 +167,21 @@ def test_peers_get_time_to_reconnect_after_a_relays_outage(changes, advice):
 
     assert remedy(2.0).startswith("Wait")
     assert advice in remedy(90.0)
+
+
+@pytest.mark.parametrize("role", ["follower", "syncer"])
+@pytest.mark.parametrize("no_syncer_s", [20.0, 90.0])
+@pytest.mark.parametrize(
+    ("electors", "reach"),
+    [(ALONE, "none of the other electors"), ([*ALONE, seat("12" * 32), seat("34" * 32, here=False)], "too few")],
+)
+def test_a_peer_that_is_cut_off_does_not_speak_for_the_run(role, no_syncer_s, electors, reach):
+    activity = {"idle_s": no_syncer_s, "commit_age_s": no_syncer_s, "no_syncer_s": no_syncer_s}
+    view = election(role=role, electors=electors)
+    cut_off = status({"role": role, "peer": A, "election": view, "activity": activity})
+    (found,) = assess(cut_off).problems
+    assert found.cause.startswith(f"Peer abababab reaches {reach}") and "that machine's connection" in found.remedy
+    assert "run has no syncer" not in screen_text(Observation(cut_off)).plain
 
 
 def test_a_standby_that_lost_the_syncer_is_not_blamed():

@@ -180,9 +180,7 @@ def test_a_standby_logs_its_role_and_its_takeover(peer: Peer) -> None:
 
 def test_a_standby_that_can_not_take_over_says_why(peer: Peer) -> None:
     peer.is_connected = False
-    logged = (
-        "a standby, and the run has no syncer: 1 of the 2 electors needed are here; 25% of the run is done, 0 commits"
-    )
+    logged = "a standby that reaches no syncer: 1 of the 2 electors needed are here; 25% of the run is done, 0 commits"
     assert peer.poll(FIRST_S) == [f"run: {logged}"]
 
 
