@@ -8,6 +8,7 @@ import json
 import re
 import shlex
 import signal
+import socket
 from collections.abc import Coroutine, Sequence
 from functools import partial
 from pathlib import Path
@@ -99,20 +100,38 @@ def bootstrap(
 
 def relay(
     host: Annotated[str, typer.Argument(help="This machine's public name or IP address.")],
+    port: Annotated[int, typer.Option(min=1, max=65535, help="The relay's TCP port.")] = RELAY_PORT,
     as_json: Annotated[bool, typer.Option("--json", help="Print the addresses as one JSON object.")] = False,
 ) -> None:
     """Host a relay, through which machines behind routers reach each other.
 
-    Groups need TCP port 31331 open, and runs from `start` also use 31330. This is short for `bootstrap --relay --host
-    0.0.0.0 --announce HOST`, which has more flags.
+    Open its TCP port. Its DHT uses 31330, or any free port if you change --port. This is short for `bootstrap --relay
+    --host 0.0.0.0 --announce HOST`, which has more flags.
     """
-    from geo_diloco.config import is_loopback
+    from geo_diloco.config import is_loopback, state_root
 
     if not re.fullmatch(r"[\w.-]+|\[?[0-9A-Fa-f]*:[0-9A-Fa-f]*:[0-9A-Fa-f:]*\]?", host):
         raise ConfigError(f"{host[:80]!r} is no host name or IP address; give one without a port or a scheme")
     announce = f"[{host.strip('[]')}]" if ":" in host else host
     listen = host.strip("[]") if is_loopback(announce) else "0.0.0.0"
-    bootstrap(host=listen, announce=announce, port_mapping=False, relay=True, as_json=as_json)
+    is_usual = port == RELAY_PORT
+    bootstrap(
+        host=listen,
+        port=BOOTSTRAP_PORT if is_usual else _free_port(other_than=port),
+        announce=announce,
+        port_mapping=False,
+        state_dir=None if is_usual else state_root() / f"bootstrap-{port}",
+        as_json=as_json,
+        http_port=port,
+        relay=True,
+    )
+
+
+def _free_port(*, other_than: int) -> int:
+    """Return a port that the system chooses. One that is derived from a relay's port could be another relay's."""
+    with socket.create_server(("", 0)) as one, socket.create_server(("", 0)) as other:
+        ports: set[int] = {one.getsockname()[1], other.getsockname()[1]}
+    return min(ports - {other_than})
 
 
 def _checked_http_port(port: int, http_port: int | None, max_up: str | None, *, relay: bool) -> int | None:

@@ -200,7 +200,7 @@ class MachineSettings(_Model):
     )
     relay: str = _network(
         "",
-        "Accept connections through this relay, without an open port. `geo-diloco bootstrap --relay` prints it.",
+        "Accept connections through this relay, without an open port. `geo-diloco relay` prints it.",
         commands=("start", "doctor"),
         stored=True,
         metavar="ADDRESS",

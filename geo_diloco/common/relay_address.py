@@ -1,11 +1,11 @@
-"""Parse and format the address that `geo-diloco bootstrap --relay` prints."""
+"""Parse and format the address that `geo-diloco relay` prints."""
 
 from __future__ import annotations
 
 import re
 from dataclasses import dataclass, field
 
-RELAY_FORM = "relay://SECRET@HOST:PORT, as `geo-diloco bootstrap --relay` prints it"
+RELAY_FORM = "relay://SECRET@HOST:PORT, as `geo-diloco relay` prints it"
 SECRET = re.compile(r"[A-Za-z0-9_-]{16,128}")
 _ADDRESS = re.compile(
     rf"relay://(?P<secret>{SECRET.pattern})@"

@@ -157,7 +157,7 @@ COMMANDS: dict[str, list[str]] = {
     "restore": ["--force", "--json", "--key", "--run-dir", "--use-revoked"],
     "tensorboard": ["--contact", "--logdir"],
     "replay": ["--json"],
-    "relay": ["--json"],
+    "relay": ["--json", "--port"],
     "group": [],
     "bench": [],
     "simulate": [],

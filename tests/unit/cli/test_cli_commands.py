@@ -437,6 +437,21 @@ def test_a_relay_flag_names_the_flag_that_it_needs(flags: list[str], remedy: str
         run("bootstrap", "--port", "0", *flags)
 
 
+def test_relays_with_different_ports_share_no_port_and_no_folder(monkeypatch: pytest.MonkeyPatch) -> None:
+    started = []
+    monkeypatch.setattr("geo_diloco.cli.bootstrap.bootstrap", lambda **options: started.append(options))
+    for flags in ([], ["--port", "31332"], ["--port", "31333"]):
+        run("relay", "example.org", *flags)
+    assert [each["http_port"] for each in started] == [31331, 31332, 31333]
+    assert (started[0]["port"], started[0]["state_dir"]) == (31330, None)
+    assert not {each["port"] for each in started[1:]} & {0, 31330, 31331, 31332, 31333}
+    assert len({each["state_dir"] for each in started}) == 3
+
+
+def test_join_recommends_the_relay_command() -> None:
+    assert "bootstrap --relay" not in " ".join(run("join", "--help").stdout.split())
+
+
 @pytest.mark.parametrize("host", ["", "a b"])
 def test_a_bootstrap_listens_on_an_address_and_not_on_a_slip_of_the_pen(host: str) -> None:
     with pytest.raises(ConfigError, match=r"--host = .*an address of this machine to listen on"):
