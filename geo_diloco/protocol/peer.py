@@ -87,7 +87,7 @@ from geo_diloco.protocol.events import (
 )
 from geo_diloco.protocol.identity import HelloInfo, LocalPeer, election_of
 from geo_diloco.protocol.learner.machine import LearnerMachine
-from geo_diloco.protocol.messages import ContributionId, Entry, EvaluationRequest, Hello, Reform
+from geo_diloco.protocol.messages import BlobRef, ContributionId, Entry, EvaluationRequest, Hello, Reform
 from geo_diloco.protocol.permissions import may_push, permitted
 from geo_diloco.protocol.plan import closing_codec
 from geo_diloco.protocol.reasons import Reason, Text, Why
@@ -204,6 +204,10 @@ class PeerMachine:
     def wants_delta(self, fragment: FragmentId) -> bool:
         """Whether the sample just taken holds work and must be encoded."""
         return self._learner is not None and self._learner.codec_for(fragment) is not None
+
+    def is_merged(self, blob: BlobRef) -> bool:
+        """Whether a contribution that awaits its adoption is already committed, so that no syncer takes its blob."""
+        return self._learner is not None and self._learner.is_merged(blob)
 
     def why_not_amend(self, asked: AmendmentAsked) -> Reason | None:
         """Return why this peer cannot append the amendment now, or None if it can."""

@@ -24,6 +24,7 @@ from geo_diloco.node.context import NodeContext
 from geo_diloco.node.handlers.follower import FollowerHandler
 from geo_diloco.node.handlers.mailbox import Mailbox
 from geo_diloco.node.resources.disk import failure_cause
+from geo_diloco.node.search import cancel_all
 from geo_diloco.numerics.codecs.fragment import decode_fragment, encode_fragment
 from geo_diloco.numerics.merge import quick_norm
 from geo_diloco.protocol.effects import (
@@ -331,9 +332,7 @@ class LearnerHandler:
             is_new = blob in self._not_uploaded
             self._not_uploaded.discard(blob)
             try:
-                rate = await self._sources.upload(
-                    blob, "", is_new=is_new, on_sent=lambda: self._driver.feed(UploadSent(blob))
-                )
+                rate = await self._send_to_syncer(blob, is_new=is_new)
             except TransferRefused as exc:
                 if connection == self._connection() != 0 or not ctx.store.has(blob):
                     is_unannounced = exc.method == "HEAD" and exc.status == 404  # expected after a restart
@@ -346,9 +345,26 @@ class LearnerHandler:
             else:
                 self._upload_error = ()
                 ctx.log.forget("upload")
-                self._driver.feed(UploadDone(blob, rate))
+                merged = UploadFailed(blob, "it is already merged", "not_announced")
+                self._driver.feed(merged if rate is None else UploadDone(blob, rate))
                 return
             await backoff.wait()
+
+    async def _send_to_syncer(self, blob: BlobRef, *, is_new: bool) -> int | None:
+        """Upload a blob and return the rate, or None if an earlier upload turns out to be merged.
+
+        A new syncer does not take what its predecessor merged. The upload would wait for that, and block all others.
+        """
+        upload = self._sources.upload(blob, "", is_new=is_new, on_sent=lambda: self._driver.feed(UploadSent(blob)))
+        if is_new:
+            return await upload
+        uploading = asyncio.ensure_future(upload)
+        merged = asyncio.ensure_future(self._driver.wait_until(lambda: self._driver.core.is_merged(blob)))
+        try:
+            await asyncio.wait({uploading, merged}, return_when=asyncio.FIRST_COMPLETED)
+            return uploading.result() if uploading.done() else None
+        finally:
+            await cancel_all([uploading, merged])
 
     def _log_upload_error(self, error: TransferError) -> None:
         """Warn once for each kind of failure. The messages differ, because each names its own blob."""

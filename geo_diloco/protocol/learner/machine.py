@@ -57,6 +57,7 @@ from geo_diloco.protocol.messages import (
     Activity,
     Allotment,
     Backlog,
+    BlobRef,
     Collector,
     Commit,
     Contribution,
@@ -196,6 +197,11 @@ class LearnerMachine:
 
     def undecided_ids(self) -> tuple[ContributionId, ...]:
         return tuple(contribution.id for contribution in self._undecided())
+
+    def is_merged(self, blob: BlobRef) -> bool:
+        """Return whether a blob's contributions are all in commits that this learner has yet to adopt."""
+        claims = [each.id for each in self._undecided() if each.blob == blob]
+        return bool(claims) and all(map(self._adoptions.is_committed, claims))
 
     def _undecided(self) -> list[Contribution]:
         return [

@@ -23,7 +23,7 @@ from geo_diloco.runtime.net.client import (
 )
 from geo_diloco.runtime.storage.pieces import PIECE_BYTES, BlobStatus, piece_range, status_from_headers
 from geo_diloco.runtime.storage.store import BlobStore
-from geo_diloco.runtime.transfer.context import Direction, TransferContext, TransferProgress
+from geo_diloco.runtime.transfer.context import Direction, TransferContext, TransferProgress, blob_name
 from geo_diloco.runtime.transfer.routes import STREAMS_MAX, Route
 from geo_diloco.runtime.transfer.scheduler import Channel, NotYetError, QueuedError, TransferScheduler
 from geo_diloco.runtime.transfer.spans import MissingRanges, Span
@@ -57,7 +57,7 @@ class Transfer:
     ) -> dict[str, TransferError]:
         registry = self.transfers.bandwidth.registry
         self.progress: TransferProgress = registry.begin(
-            what or f"blob {self.ref.digest[:12]}", direction, self.ref.size, done=self.held
+            what or blob_name(self.ref), direction, self.ref.size, done=self.held
         )
         bandwidth = self.transfers.bandwidth
         streams_max = bandwidth.download_streams_max if direction == "down" else STREAMS_MAX

@@ -17,7 +17,7 @@ from geo_diloco.runtime.net.client import (
 )
 from geo_diloco.runtime.storage.pieces import PIECE_DIGEST_BYTES, num_pieces, piece_size
 from geo_diloco.runtime.storage.store import BlobStore
-from geo_diloco.runtime.transfer.context import CACHED_PIECES_MAX, TransferContext, TransferProgress
+from geo_diloco.runtime.transfer.context import CACHED_PIECES_MAX, TransferContext, TransferProgress, blob_name
 from geo_diloco.runtime.wire.cache import CACHE_KEY_BYTES, TAG_BYTES, CacheKey
 from geo_diloco.runtime.wire.urls import address_from_url, is_relayed
 
@@ -46,7 +46,7 @@ async def fetch_cached(
     if transfers.routes.is_backed_off(cache_url) or transfers.routes.is_backed_off(server_url):
         return False
     registry = transfers.bandwidth.registry
-    progress = registry.begin(what or f"blob {ref.digest[:12]}", "down", ref.size)
+    progress = registry.begin(what or blob_name(ref), "down", ref.size)
     download = _CachedDownload(transfers, ref, store, stall_s, progress)
     try:
         await download.run(server_url, cache_url)

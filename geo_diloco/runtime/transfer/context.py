@@ -13,6 +13,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any, Literal, cast
 
+from geo_diloco.protocol.messages import BlobRef
 from geo_diloco.runtime.net.client import ByteCounters, Session, make_session
 from geo_diloco.runtime.net.connector import PeerConnector
 from geo_diloco.runtime.net.sockets import congestion_granted
@@ -29,6 +30,11 @@ IDLE_S = 10.0
 _RATE_S = 2.0
 _SCAN_EVERY_S = 1.0
 """Minimum time between scans for idle transfers, of which a large run has thousands."""
+
+
+def blob_name(ref: BlobRef) -> str:
+    """Return the name of a blob's transfer, unless its caller has a better one."""
+    return f"blob {ref.digest[:12]}"
 
 
 @dataclass
@@ -104,6 +110,10 @@ class TransferRegistry:
 
     def moved(self, progress: TransferProgress, size: int, whom: str) -> None:
         progress.moved(size, whom, self._clock())
+
+    def bytes_done(self, what: str) -> int:
+        """Return the progress of this peer's own transfers with that name."""
+        return sum(each.done for each in self._started if each.what == what)
 
     def served(self, what: str, direction: Direction, total: int, whom: str) -> TransferProgress:
         """Return the progress of a transfer that `whom` requested."""

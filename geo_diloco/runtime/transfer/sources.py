@@ -13,13 +13,14 @@ import time
 from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
+from functools import partial
 
 from geo_diloco.errors import RemoteProtocolError, TransferError
 from geo_diloco.manifest import FragmentId, PeerId
 from geo_diloco.protocol.messages import BlobRef, Collector
 from geo_diloco.runtime.net.client import TransferRefused, fetch_entries, fetch_snapshot
 from geo_diloco.runtime.storage.store import BlobStore
-from geo_diloco.runtime.transfer.context import TransferContext
+from geo_diloco.runtime.transfer.context import TransferContext, blob_name
 from geo_diloco.runtime.transfer.fetch import Source, SourcesExhaustedError, fetch_blob
 from geo_diloco.runtime.transfer.routes import window_s
 from geo_diloco.runtime.transfer.upload import RemoteCopy, upload_blob
@@ -42,6 +43,8 @@ LARGE_BYTES = 64 << 10
 """The size from which an update is large."""
 HEAD_START_WINDOWS = 5
 """For how many measurement windows a large update waits for the one before it on a slow link."""
+ABANDON_S = 0.5
+"""A download starts again once another peer is the presumed syncer, and it has received nothing for this long."""
 
 
 class _DownloadTurns:
@@ -197,9 +200,38 @@ class SourcePool:
 
     async def entries(self, from_seq: int, limit: int) -> Sequence[Signed]:
         """Fetch entries from the syncer. Raises TransferError if the request fails."""
-        return await fetch_entries(
-            self._transfers.session, await self.base_url(), from_seq, limit=limit, counters=self._transfers.counters
-        )
+        session, counters = self._transfers.session, self._transfers.counters
+        while True:
+            url = await self.base_url()
+            async with self._until_outdated(url):
+                return await fetch_entries(session, url, from_seq, limit=limit, counters=counters)
+
+    @asynccontextmanager
+    async def _until_outdated(self, syncer: str, progress: Callable[[], int] = lambda: 0) -> AsyncIterator[None]:
+        """Cancel and leave the block if it makes no progress while another peer than `syncer` is the presumed one.
+
+        A syncer that is cut off sends no error, so a request would hold up its successor until it times out.
+        """
+        loop = asyncio.get_running_loop()
+        timeout = asyncio.timeout(None)
+        timer: asyncio.TimerHandle
+
+        def check(before: int) -> None:
+            nonlocal timer
+            if self._syncer not in ("", syncer) and progress() == before:
+                timeout.reschedule(loop.time())
+            else:
+                timer = loop.call_later(ABANDON_S, check, progress())
+
+        timer = loop.call_later(ABANDON_S, check, progress())
+        try:
+            async with timeout:
+                yield
+        except TimeoutError:
+            if not timeout.expired():
+                raise
+        finally:
+            timer.cancel()
 
     async def blob(self, blob: BlobRef, fragment: FragmentId | None = None) -> None:
         """Download a blob into the store, first waiting until a possible source is known.
@@ -224,9 +256,20 @@ class SourcePool:
     async def _download(self, blob: BlobRef, fragment: FragmentId | None) -> None:
         if not self._syncer and not self._others():
             await self._is_known.wait()
+        progress = partial(self._transfers.bandwidth.registry.bytes_done, blob_name(blob))
+        silent = ""
+        while True:
+            syncer = self._syncer
+            async with self._until_outdated(syncer, progress):
+                return await self._try_sources(blob, fragment, silent)
+            silent = silent or syncer
+
+    async def _try_sources(self, blob: BlobRef, fragment: FragmentId | None, silent: str) -> None:
+        """`silent` is the URL of a former syncer, which is asked only if the others fail."""
         syncer = self._syncer
         failures: dict[str, TransferError] = {}
         sources = self._sources_with_collectors(fragment) or self._sources() or [Source(url) for url in self._others()]
+        sources = [source for source in sources if source.url != silent or silent == syncer] or sources
         while sources:
             try:
                 await fetch_blob(self._transfers, sources, blob, self._store)

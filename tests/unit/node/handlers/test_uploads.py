@@ -19,6 +19,15 @@ from geo_diloco.protocol.messages import BlobRef
 from geo_diloco.runtime.net.client import TransferRefused
 
 
+def fake_driver(events, merged=()):
+    async def wait_until(condition):
+        while not condition():  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+
+    core = SimpleNamespace(is_merged=merged.__contains__)
+    return SimpleNamespace(feed=events.append, wait_until=wait_until, core=core)
+
+
 def test_an_upload_failure_is_logged_once_until_an_upload_succeeds(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -37,7 +46,7 @@ def test_an_upload_failure_is_logged_once_until_an_upload_succeeds(
     async def upload_all() -> None:
         log = EventLog(tmp_path / "log.jsonl")
         ctx = SimpleNamespace(log=log, loaded=None, run_dir=SimpleNamespace(checkpoint=tmp_path))
-        driver = SimpleNamespace(feed=lambda event: None)
+        driver = fake_driver([])
         handler = LearnerHandler(ctx, driver, SimpleNamespace(upload=upload), None, lambda: 1)
         blobs = [BlobRef(Digest(f"{i:064x}"), 1000 + i) for i in range(4)]
         for pair in (blobs[:2], blobs[2:]):
@@ -60,10 +69,25 @@ def test_a_refused_upload_reaches_the_core_with_its_cause(tmp_path: Path, method
 
     async def run() -> None:
         ctx = SimpleNamespace(log=EventLog(), loaded=None, run_dir=SimpleNamespace(checkpoint=tmp_path))
-        handler = LearnerHandler(
-            ctx, SimpleNamespace(feed=events.append), SimpleNamespace(upload=upload), None, lambda: 1
-        )
+        handler = LearnerHandler(ctx, fake_driver(events), SimpleNamespace(upload=upload), None, lambda: 1)
         await handler._upload(Upload(BlobRef(Digest("0" * 64), 1), ""))
 
     asyncio.run(run())
     assert [event.cause for event in events] == [cause]
+
+
+@pytest.mark.usefixtures("virtual_time")
+def test_a_repeated_upload_ends_once_its_contribution_is_known_to_be_merged(tmp_path: Path) -> None:
+    events, merged, blob = [], set(), BlobRef(Digest("0" * 64), 1)
+
+    async def run() -> None:
+        ctx = SimpleNamespace(log=EventLog(), loaded=None, run_dir=SimpleNamespace(checkpoint=tmp_path))
+        sources = SimpleNamespace(upload=lambda *args, **options: asyncio.Event().wait())
+        handler = LearnerHandler(ctx, fake_driver(events, merged), sources, None, lambda: 1)
+        asyncio.get_running_loop().call_later(0.1, merged.add, blob)
+        async with asyncio.timeout(0.2):
+            await handler._upload(Upload(blob, ""))
+        assert merged and len(asyncio.all_tasks()) == 1
+
+    asyncio.run(run())
+    assert [event.cause for event in events] == ["not_announced"]

@@ -359,6 +359,16 @@ def test_a_repeated_or_unrelated_decision_is_ignored() -> None:
     assert learning.hear(refusal(claim)) == []
 
 
+def test_a_blob_counts_as_merged_from_its_commit_until_its_adoption() -> None:
+    learning, chain = begun()
+    claim = handed_in(learning)
+    assert not learning.core.is_merged(claim.blob)
+    take(learning, chain.commit(0, of(claim)))
+    assert learning.core.is_merged(claim.blob)
+    adopt(learning, 1)
+    assert not learning.core.is_merged(claim.blob)
+
+
 def test_a_refusal_of_committed_work_is_ignored() -> None:
     learning, chain = begun()
     claim = handed_in(learning)

@@ -15,7 +15,7 @@ from geo_diloco.protocol.messages import BlobRef, Collector
 from geo_diloco.runtime.net.client import TransferRefused
 from geo_diloco.runtime.storage.store import BlobStore, blob_ref
 from geo_diloco.runtime.transfer import sources as sources_module
-from geo_diloco.runtime.transfer.context import TransferContext
+from geo_diloco.runtime.transfer.context import TransferContext, blob_name
 from geo_diloco.runtime.transfer.fetch import Source, SourcesExhaustedError
 from geo_diloco.runtime.transfer.routes import FUTILE_WAITS_MAX
 from geo_diloco.runtime.transfer.sources import HEAD_START_S, KNOWN_MAX, MIRRORS_AT_ONCE, PATIENCE_S, SourcePool
@@ -216,6 +216,76 @@ def test_directory_addresses_outrank_roster_and_hello_addresses_and_are_bounded(
         assert len(pool._announced) == KNOWN_MAX
         pool.record_address(PeerId(f"{KNOWN_MAX:064x}"), "")
         assert pool.address_of(PeerId(f"{KNOWN_MAX:064x}")) == ""
+
+    with_pool(tmp_path, monkeypatch, {}, talk)
+
+
+# ---- a syncer that falls silent
+
+
+@pytest.fixture
+def quick_to_abandon(monkeypatch):
+    monkeypatch.setattr(sources_module, "ABANDON_S", 0.03)
+
+
+@pytest.mark.usefixtures("quick_to_abandon")
+@pytest.mark.parametrize("is_mirror", [False, True])
+@pytest.mark.parametrize("was_connected", [False, True])
+def test_a_download_leaves_a_silent_syncer_once_another_is_found(tmp_path, monkeypatch, is_mirror, was_connected):
+    old, new = f"https://{BOB}@bob:1", f"https://{ANN}@ann:1"
+
+    async def talk(pool, net, store):
+        async def fetch(transfers, sources, ref, store):
+            net.asked.append({source.url for source in sources})
+            if len(net.asked) == 1:
+                await asyncio.Event().wait()
+
+        monkeypatch.setattr(sources_module, "fetch_blob", fetch)
+        if was_connected:
+            pool.set_presumed_syncer(old)
+        download = asyncio.ensure_future(pool.blob(REF))
+        await asyncio.sleep(0.1)
+        pool.lost()
+        await asyncio.sleep(0.1)
+        assert len(net.asked) == 1, "only the control connection may have failed"
+        pool.set_presumed_syncer(new)
+        await asyncio.sleep(0.1)
+        assert download.done() and net.asked[1] == ({new} if was_connected else {new, old})
+
+    with_pool(tmp_path, monkeypatch, {}, talk, is_mirror=is_mirror)
+
+
+@pytest.mark.usefixtures("quick_to_abandon")
+def test_a_download_that_makes_progress_outlives_its_syncer(tmp_path, monkeypatch):
+    async def talk(pool, net, store):
+        async def fetch(transfers, sources, ref, store):
+            net.asked.append(sources)
+            progress = transfers.bandwidth.registry.begin(blob_name(ref), "down", 30)
+            pool.set_presumed_syncer(f"https://{ANN}@ann:1")
+            for _ in range(30):
+                await asyncio.sleep(0.005)
+                progress.done += 1
+
+        monkeypatch.setattr(sources_module, "fetch_blob", fetch)
+        pool.set_presumed_syncer(f"https://{BOB}@bob:1")
+        await pool.blob(REF)
+        assert len(net.asked) == 1
+
+    with_pool(tmp_path, monkeypatch, {}, talk)
+
+
+@pytest.mark.usefixtures("quick_to_abandon")
+def test_a_request_for_entries_moves_from_a_silent_syncer_to_the_next(tmp_path, monkeypatch):
+    async def fetch_entries(session, url, from_seq, **options):
+        return ["open"] if "ann" in url else await asyncio.Event().wait()
+
+    monkeypatch.setattr(sources_module, "fetch_entries", fetch_entries)
+
+    async def talk(pool, net, store):
+        pool.set_presumed_syncer(f"https://{BOB}@bob:1")
+        asyncio.get_running_loop().call_later(0.1, pool.set_presumed_syncer, f"https://{ANN}@ann:1")
+        async with asyncio.timeout(0.2):
+            assert await pool.entries(1, 10) == ["open"]
 
     with_pool(tmp_path, monkeypatch, {}, talk)
 
