@@ -73,7 +73,7 @@ class Internet(NamespaceHosts):
             self._core = self._add_host()
             self._folder = Path(self._wires.enter_context(tempfile.TemporaryDirectory()))
             self.run(self._core, "ip link add name core up type bridge")
-            drop = f'iifname "b*" numgen random mod {_LOSS_STEPS} < {round(loss * _LOSS_STEPS)} drop'
+            drop = f'iifname "b*" numgen random mod {_LOSS_STEPS} offset 1 <= {round(loss * _LOSS_STEPS)} drop'
             self._nft(_RULES.format(loss=drop if loss else ""))
             for number, site in enumerate(sites):
                 self._add_link(number, site, f"{round_trip_ms / 4}+{jitter_ms}")  # a round trip passes two links twice
