@@ -56,7 +56,7 @@ from geo_diloco.protocol.plan import FleetPlan, planned_batch_size, planned_step
 from geo_diloco.runtime.driver import Driver, Interpreter
 from geo_diloco.runtime.net.client import TransferRefused
 from geo_diloco.runtime.net.control import check_peer_at
-from geo_diloco.runtime.transfer.sources import SourcePool
+from geo_diloco.runtime.transfer.sources import SourcePool, SyncerChangedError
 from geo_diloco.tape import to_json
 from geo_diloco.training.checkpoint.store import KEPT
 from geo_diloco.training.learner.port import (
@@ -370,7 +370,7 @@ class LearnerHandler:
         """Warn once for each kind of failure. The messages differ, because each names its own blob."""
         kind = type(error), error.method, error.status, type(error.__cause__), getattr(error.__cause__, "errno", None)
         text = f"a contribution could not be uploaded, retrying: {error}"
-        if self._connection() == 0:  # the lost connection explains the failure, and is already in the log
+        if self._connection() == 0 or isinstance(error, SyncerChangedError):  # the log already explains these
             self._ctx.log.note("upload", text, level="debug")
         elif kind != self._upload_error:
             self._upload_error = kind

@@ -34,6 +34,10 @@ SLOW_S = 2.0
 """How long a dial may take before the next candidate is dialed in parallel."""
 LASTED_S = 5.0
 """How long a connection must last to reset the backoff."""
+ELECTION_S = 6.0
+"""For how long after the loss of the syncer a successor is expected among the peers in the chain."""
+ASK_AGAIN_S = 0.25
+"""The pause between two rounds of dials in that time."""
 
 
 @dataclass(eq=False)
@@ -86,6 +90,10 @@ class Reconnector:
         self._tried: dict[str, int] = {}
         """The number of the last dial to each peer id or URL."""
         self._dial_count = 0
+        self._lost_at: int | None = None
+        """When a connection to the syncer last ended."""
+        self._has_met_peer = False
+        """Whether a peer that is not the syncer has answered since then."""
         self._is_leaving = False
         self.refused: RefusedError | None = None
 
@@ -138,16 +146,14 @@ class Reconnector:
 
     async def _search_once(self) -> bool:
         """Dial the candidates in turn until interrupted. Return whether a connection lasted `LASTED_S`."""
-        has_lasted = False
+        has_lasted, lost_at = False, self._lost_at
         try:
             async with aclosing(self._places()) as places:
                 async for place in places:
-                    if self._is_up:  # a slow dial connected during the lookup, and a new one would replace it
-                        has_lasted |= await self._wait_for_dial(self._dials[-1], timeout_s=SLOW_S)
-                        if self._is_interrupted():
-                            return has_lasted
-                    has_lasted |= await self._wait_for_dial(self._start_dial(place), timeout_s=SLOW_S)
-                    if self._is_interrupted():
+                    # A slow dial may have connected during a lookup, and a new one would replace it.
+                    dial = self._dials[-1] if self._is_up else self._start_dial(place)
+                    has_lasted |= await self._wait_for_dial(dial, timeout_s=SLOW_S)
+                    if self._is_interrupted() or self._lost_at != lost_at:
                         return has_lasted
             while self._dials and not self._is_interrupted():
                 has_lasted |= await self._wait_for_dial(self._dials[-1], timeout_s=None)
@@ -179,8 +185,31 @@ class Reconnector:
                 if place[1] not in tried:
                     tried.add(place[1])
                     yield place
+            async with aclosing(self._places_during_election()) as again:
+                async for place in again:
+                    yield place
+            if self._is_interrupted():
+                return
         if self._first is not None and self._first[1] not in tried:
             yield self._first
+
+    async def _places_during_election(self) -> AsyncGenerator[Place]:
+        """Yield the peers in the chain again and again while an election is likely, except those that are slow.
+
+        A lookup and a dial to a silent syncer each take longer than the election.
+        """
+        slow: set[str] = set()
+        while self._expects_successor():
+            slow.update(dial.place[1] for dial in self._dials)
+            await asyncio.sleep(ASK_AGAIN_S)
+            for place in dict.fromkeys(self._resolve_places(self._sources.roster_addresses())):
+                if place[1] not in slow and not self._is_interrupted():
+                    yield place
+                    slow.update(dial.place[1] for dial in self._dials)
+
+    def _expects_successor(self) -> bool:
+        is_recent = self._lost_at is not None and self._driver.now() - self._lost_at < ELECTION_S * 1000
+        return is_recent and self._has_met_peer and not self._is_interrupted()
 
     def _resolve_places(self, addresses: Sequence[Candidate]) -> list[Place]:
         places: list[Place] = []
@@ -228,6 +257,10 @@ class Reconnector:
         self._dials.remove(dial)
         if dial.is_up and not self._is_up:
             self._sources.lost()
+        if dial.is_up:
+            self._has_met_peer = not dial.has_served
+        if dial.has_served:
+            self._lost_at = self._driver.now()
         reason = self._end_reason(dial)
         if reason and not self._is_leaving:
             address = address_from_url(dial.place[1])

@@ -47,6 +47,10 @@ ABANDON_S = 0.5
 """A download starts again once another peer is the presumed syncer, and it has received nothing for this long."""
 
 
+class SyncerChangedError(TransferError):
+    """An upload was cancelled, because its receiver is no longer the syncer."""
+
+
 class _DownloadTurns:
     """Limits the large updates that are downloaded from one server at once.
 
@@ -356,7 +360,7 @@ class SourcePool:
             uploading.cancel()
             self._uploading.discard(uploading)
         if uploading.cancelled():
-            raise TransferError("the upload was cancelled, because the syncer changed")
+            raise SyncerChangedError("the upload was cancelled, because the syncer changed")
         return uploading.result()
 
     async def push(self, blob: BlobRef, url: str, *, ask_first: bool = False) -> int:

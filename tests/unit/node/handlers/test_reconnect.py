@@ -406,6 +406,33 @@ def test_the_end_of_a_superseded_connection_leaves_the_other_one_up(monkeypatch:
     with_peer(monkeypatch, script)
 
 
+@pytest.mark.parametrize("is_elected", [True, False])
+def test_peers_that_answer_are_asked_again_during_an_election(monkeypatch: pytest.MonkeyPatch, is_elected) -> None:
+    slow_dials(monkeypatch)
+    monkeypatch.setattr(seeking, "ASK_AGAIN_S", 0.01)
+    monkeypatch.setattr(seeking, "ELECTION_S", 0.3)
+
+    async def script(it: Peer) -> None:
+        it.roster = [(ANN, "a:1"), (BOB, "b:1")]
+        connection = it.up("a:1")
+        await it.wait_dialed("a:1")
+        it.reconnector.welcomed_by(ANN)
+        it.slow["a:1"] = asyncio.Event()
+        it.directory = [(EVE, "c:1")]
+        it.up("b:1").set_result("not the syncer")
+        connection.set_result("connection lost")
+        await it.wait_dialed("b:1", "b:1")
+        assert it.dialed == ["a:1", "b:1", "a:1", "b:1", "b:1"]
+        if is_elected:
+            it.up("b:1")
+            await asyncio.sleep(0.1)
+            assert it.reconnector.connection > 0 and it.found[-1] == "b:1"
+        else:
+            await it.wait_dialed("c:1")
+
+    with_peer(monkeypatch, script)
+
+
 def test_pending_dials_are_not_repeated(monkeypatch: pytest.MonkeyPatch) -> None:
     slow_dials(monkeypatch)
 

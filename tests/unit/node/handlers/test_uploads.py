@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import io
 import json
 from pathlib import Path
 from types import SimpleNamespace
@@ -17,6 +18,7 @@ from geo_diloco.node.handlers.learner import LearnerHandler
 from geo_diloco.protocol.effects import Upload
 from geo_diloco.protocol.messages import BlobRef
 from geo_diloco.runtime.net.client import TransferRefused
+from geo_diloco.runtime.transfer.sources import SyncerChangedError
 
 
 def fake_driver(events, merged=()):
@@ -56,6 +58,18 @@ def test_an_upload_failure_is_logged_once_until_an_upload_succeeds(
     asyncio.run(upload_all())
     texts = [json.loads(line)["text"] for line in (tmp_path / "log.jsonl").read_text().splitlines()]
     assert tries == 16 and len(texts) == 4, texts
+
+
+def test_an_upload_that_a_failover_cancels_leaves_no_warning(tmp_path: Path) -> None:
+    """It would follow the line that says that the syncer is back."""
+    stream = io.StringIO()
+
+    async def run() -> None:
+        ctx = SimpleNamespace(log=EventLog(stream=stream), loaded=None, run_dir=SimpleNamespace(checkpoint=tmp_path))
+        LearnerHandler(ctx, fake_driver([]), None, None, lambda: 1)._log_upload_error(SyncerChangedError("cancelled"))
+
+    asyncio.run(run())
+    assert not stream.getvalue()
 
 
 @pytest.mark.parametrize(
