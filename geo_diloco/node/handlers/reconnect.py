@@ -36,6 +36,8 @@ LASTED_S = 5.0
 """How long a connection must last to reset the backoff."""
 ELECTION_S = 6.0
 """For how long after the loss of the syncer a successor is expected among the peers in the chain."""
+SUCCESSOR_FIRST_S = 3.0
+"""For how much of that time the lost syncer is not dialed. If it is silent, that dial would outlast the election."""
 ASK_AGAIN_S = 0.25
 """The pause between two rounds of dials in that time."""
 
@@ -92,8 +94,9 @@ class Reconnector:
         self._dial_count = 0
         self._lost_at: int | None = None
         """When a connection to the syncer last ended."""
+        self._lost_syncer: PeerId | None = None
         self._has_met_peer = False
-        """Whether a peer that is not the syncer has answered since then."""
+        """Whether another peer has answered since then, and is not the syncer."""
         self._is_leaving = False
         self.refused: RefusedError | None = None
 
@@ -182,7 +185,7 @@ class Reconnector:
             for place in sorted(
                 self._resolve_places(addresses), key=lambda each: self._tried.get(each[0] or each[1], -1)
             ):
-                if place[1] not in tried:
+                if place[1] not in tried and not self._is_put_off(place):
                     tried.add(place[1])
                     yield place
             async with aclosing(self._places_during_election()) as again:
@@ -199,16 +202,19 @@ class Reconnector:
         A lookup and a dial to a silent syncer each take longer than the election.
         """
         slow: set[str] = set()
-        while self._expects_successor():
+        while self._expects_successor(ELECTION_S):
             slow.update(dial.place[1] for dial in self._dials)
             await asyncio.sleep(ASK_AGAIN_S)
             for place in dict.fromkeys(self._resolve_places(self._sources.roster_addresses())):
-                if place[1] not in slow and not self._is_interrupted():
+                if place[1] not in slow and not self._is_put_off(place) and not self._is_interrupted():
                     yield place
                     slow.update(dial.place[1] for dial in self._dials)
 
-    def _expects_successor(self) -> bool:
-        is_recent = self._lost_at is not None and self._driver.now() - self._lost_at < ELECTION_S * 1000
+    def _is_put_off(self, place: Place) -> bool:
+        return place[0] == self._lost_syncer and self._expects_successor(SUCCESSOR_FIRST_S)
+
+    def _expects_successor(self, within_s: float) -> bool:
+        is_recent = self._lost_at is not None and self._driver.now() - self._lost_at < within_s * 1000
         return is_recent and self._has_met_peer and not self._is_interrupted()
 
     def _resolve_places(self, addresses: Sequence[Candidate]) -> list[Place]:
@@ -260,7 +266,7 @@ class Reconnector:
         if dial.is_up:
             self._has_met_peer = not dial.has_served
         if dial.has_served:
-            self._lost_at = self._driver.now()
+            self._lost_at, self._lost_syncer = self._driver.now(), dial.place[0]
         reason = self._end_reason(dial)
         if reason and not self._is_leaving:
             address = address_from_url(dial.place[1])

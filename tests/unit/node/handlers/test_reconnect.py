@@ -410,7 +410,8 @@ def test_the_end_of_a_superseded_connection_leaves_the_other_one_up(monkeypatch:
 def test_peers_that_answer_are_asked_again_during_an_election(monkeypatch: pytest.MonkeyPatch, is_elected) -> None:
     slow_dials(monkeypatch)
     monkeypatch.setattr(seeking, "ASK_AGAIN_S", 0.01)
-    monkeypatch.setattr(seeking, "ELECTION_S", 0.3)
+    monkeypatch.setattr(seeking, "ELECTION_S", 0.4)
+    monkeypatch.setattr(seeking, "SUCCESSOR_FIRST_S", 0.2)
 
     async def script(it: Peer) -> None:
         it.roster = [(ANN, "a:1"), (BOB, "b:1")]
@@ -422,13 +423,14 @@ def test_peers_that_answer_are_asked_again_during_an_election(monkeypatch: pytes
         it.up("b:1").set_result("not the syncer")
         connection.set_result("connection lost")
         await it.wait_dialed("b:1", "b:1")
-        assert it.dialed == ["a:1", "b:1", "a:1", "b:1", "b:1"]
+        assert it.dialed == ["a:1", "b:1", "b:1"]
         if is_elected:
             it.up("b:1")
             await asyncio.sleep(0.1)
             assert it.reconnector.connection > 0 and it.found[-1] == "b:1"
         else:
             await it.wait_dialed("c:1")
+            assert it.dialed.count("a:1") == 2, "the lost syncer is dialed once, before the directory's peers"
 
     with_peer(monkeypatch, script)
 
