@@ -1,7 +1,7 @@
 """Five real processes whose syncer dies, pauses or is partitioned keep one chain and lose no durable commit.
 
-Each partition is tested twice: between network namespaces with slow links (root only), and with relays on loopback.
-Tests without a partition run on loopback. The simulator's scenarios count the elections.
+Partitions are tested on the emulated internet, which needs root. Tests without a partition run on loopback. The
+simulator's scenarios count the elections.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.support.namespaces import Namespaces, why_no_namespaces
+from benchmarks.support.internet import Internet, Site, why_no_internet
 from geo_diloco.protocol.messages import Commit
 from tests.support.net.cut_run import HOSTS, REACHABLE, CutRun
 from tests.support.net.networks import Network
@@ -31,12 +31,10 @@ def run(tmp_path: Path) -> Iterator[CutRun]:
 
 @pytest.fixture
 def network() -> Iterator[Network]:
-    if reason := why_no_namespaces():
+    if reason := why_no_internet():
         pytest.skip(reason)
-    with Namespaces(len(HOSTS)) as namespaces:
-        for host in range(len(HOSTS)):
-            namespaces.shape(host, delay_ms=15, mbit_per_s=50, loss=0.002)
-        yield namespaces
+    with Internet(*(Site() for _ in HOSTS)) as internet:
+        yield internet
 
 
 @pytest.fixture

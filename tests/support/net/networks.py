@@ -1,4 +1,4 @@
-"""The interface that partition tests share between `Namespaces` and `RelayNetwork`."""
+"""The interface that partition tests share between `Internet`, `Namespaces` and `RelayNetwork`."""
 
 from __future__ import annotations
 
