@@ -67,13 +67,13 @@ def start(
     settings = peer_config(flags.pop("config"), device=device, **flags)
     source = Path(locate(source, OWNER, takes_invite=False))
     group = _group_for(source, group, detach=detach, has_address=settings.can_serve or as_json or dashboard)
-    if source.is_file() and (group is None or settings.run_dir is not None):
-        source = _source_to_serve(source, settings.run_dir)
     if group is not None:
         refuse_addresses(flags)
         _refuse_with_group({"--json": as_json, "--dashboard": dashboard or dashboard_listen})
         serve_to_group(source, group, settings, detach=detach)
         return
+    if source.is_file():
+        source = _source_to_serve(source, settings.run_dir)
     with optional_dashboard(dashboard, dashboard_listen) as page:
         _serve(source, settings, page, as_json=as_json, hide_invite=hide_invite)
 

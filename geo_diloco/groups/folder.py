@@ -89,6 +89,8 @@ class GroupRecord(BaseModel):
         self.ongoing = run
         if run not in self.awaited:
             self.awaited = [*self.awaited, run][-AWAITED_MAX:]
+            for each in self.members.values():
+                each.standby_address = ""
 
     def settle(self, run: str, *, has_everything: bool) -> None:
         """Note that the run has finished, or that its owner has stopped it."""

@@ -155,7 +155,7 @@ class GroupHost:
             invite=invite,
             bases={**notice.bases},
             standby_invite=notice.standby_invites.get(key, "") if is_trusted else "",
-            standbys=record.standby_addresses()[:STANDBYS_MAX],
+            standbys=record.standby_addresses()[:STANDBYS_MAX] if record.ongoing == notice.run else [],
         )
 
     def _save(self) -> None:

@@ -97,7 +97,7 @@ class GroupMember:
         self._run = self._ongoing.announcement.run if self._ongoing else ""
         self._kept_bytes = membership.kept_bytes(without=self._run)
         self._crashes = 0
-        self._is_done = self._ongoing is not None and self._ongoing.has_seen_end
+        self._is_done = self._has_seen_end
         """Whether this member has finished or skipped `_run`."""
         self._why_skipped = ""
         self._why_stopping = ""
@@ -111,9 +111,16 @@ class GroupMember:
     @property
     def run_without_owner(self) -> Announcement | None:
         """The unfinished run about which the standbys must be asked, since the owner says nothing of it."""
-        is_away = time.monotonic() - self._owner_heard_at > ASK_STANDBYS_S
         ongoing = self._ongoing
-        return ongoing.announcement if ongoing and is_away and not ongoing.has_seen_end else None
+        return ongoing.announcement if ongoing and self._is_owner_away and not ongoing.has_seen_end else None
+
+    @property
+    def _is_owner_away(self) -> bool:
+        return time.monotonic() - self._owner_heard_at > ASK_STANDBYS_S
+
+    @property
+    def _has_seen_end(self) -> bool:
+        return self._ongoing is not None and self._ongoing.has_seen_end
 
     def report(self) -> dict[str, Any]:
         """Return the fields of `CheckIn` that change."""
@@ -122,7 +129,7 @@ class GroupMember:
             "state": state,
             "detail": detail[:DETAIL_CHARACTERS_MAX],
             "run": self._run,
-            "has_seen_end": self._ongoing is not None and self._ongoing.has_seen_end,
+            "has_seen_end": self._has_seen_end,
             "standby": self._standby.state,
             "kept": self._kept,
         }
@@ -297,7 +304,7 @@ class GroupMember:
         return config.model_copy(update={"max_disk": max(LIMIT_MIN, round(config.max_disk - share * self._kept_bytes))})
 
     def _steer_standby(self) -> None:
-        announced = self._ongoing.announcement if self.run_without_owner and self._ongoing else self._announced
+        announced = self._ongoing.announcement if self._ongoing and self._is_owner_away else self._announced
         standby = self._standby
         if announced is None or self.is_leaving or self._why_resting() or not self._wants_standby(announced):
             if self._learner is None or not self._learner.is_leaving:  # it may need the standby for its last work
@@ -314,8 +321,7 @@ class GroupMember:
             return False
         if announced.stage == GroupStage.FINISHED:
             return bool(announced.standby_invite) and self._membership.is_awaited(self._run)
-        is_owner_away = time.monotonic() - self._owner_heard_at > ASK_STANDBYS_S
-        if self._kept.get(self._run) and is_owner_away:
+        if self._kept.get(self._run) and self._is_owner_away:
             return self._standby.is_busy and time.monotonic() - self._standby.completed_at < LINGER_S
         return announced.stage in (GroupStage.PREPARING, *_HAS_RUN)
 
@@ -358,9 +364,10 @@ class GroupMember:
 
     def _look_after_disk(self) -> None:
         announced = self._announced
-        if announced is not None and announced.stage == GroupStage.FINISHED and not self.is_busy:
-            self._remove_files()
         is_due = time.monotonic() - self._disk_checked_at >= DISK_EVERY_S
+        is_told_over = announced is not None and announced.stage == GroupStage.FINISHED
+        if (is_told_over or (is_due and self._has_seen_end)) and not self.is_busy:
+            self._remove_files()
         if is_due:
             self._disk_checked_at = time.monotonic()
             self._make_room(announced)

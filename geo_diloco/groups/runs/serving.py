@@ -19,7 +19,7 @@ from geo_diloco.groups.host import GroupHost
 from geo_diloco.groups.runs.crew import GroupCrew, OwnLearner
 from geo_diloco.groups.runs.pending import PendingRun, record_group
 from geo_diloco.groups.runs.progress import MachineProgress, RunProgress, training_progress
-from geo_diloco.groups.runs.succession import Succession, adopt_report
+from geo_diloco.groups.runs.succession import Succession, adopt_report, check_has_model
 from geo_diloco.manifest import RunManifest
 from geo_diloco.node.folder.rundir import RunDir, read_manifest
 from geo_diloco.runtime.wire.group import GroupStage, MemberState
@@ -246,6 +246,7 @@ class ServedRun:
         """Return the last status of this machine, and that of the peer that has the report."""
         self._announce(GroupStage.FINISHED)
         own = syncers = RunStatus.parse(founder.status())
+        check_has_model(own)
         if self._crew is not None and self._succession is not None:
             self._look(founder)
             while self._succession.is_report_coming(own):

@@ -10,7 +10,7 @@ from contextlib import AsyncExitStack
 from typing import TYPE_CHECKING, NamedTuple
 
 from geo_diloco.common.observability import EventLog
-from geo_diloco.errors import GeoDilocoError
+from geo_diloco.errors import GeoDilocoError, TransferError
 from geo_diloco.groups.folder import MemberRecord, MemberSighting
 from geo_diloco.groups.runs.crew import GroupCrew
 from geo_diloco.manifest import RunId, Seq
@@ -114,6 +114,9 @@ class Succession:
         obstacles = {member.name: crew.why_no_standby(member, seen) for member, seen in crew.trusted()}
         if not obstacles:
             return _Outlook(f"{waits}; to let a member take over, run `geo-diloco group trust {self._group} MEMBER`")
+        is_cut_off = not any(seen.is_online for _, seen in crew.members.values())
+        if is_cut_off and "outlook" in self._said:  # the members may be going on already
+            return None
         if all(obstacles.values()):
             reasons = ", and ".join(f"{name} {why}" for name, why in obstacles.items())
             return _Outlook(f"{waits}, because {reasons}", may_pass="outlook" in self._said)
@@ -122,7 +125,8 @@ class Succession:
             return None
         others = [each for each in status.election.electors if each.here and each.peer != self._founder.info.peer]
         if len(others) >= majority(len(status.election.roster)):
-            return _Outlook(f"the run would survive this machine: {name} can take over")
+            names = " or ".join(each for each, why in obstacles.items() if not why)
+            return _Outlook(f"the run would survive this machine: {names} can take over")
         if MemberState.LOADING in crew.states() or status.election.roster_plan_code not in _TOO_FEW_MACHINES:
             return None
         text = f"{waits}, because an election needs three separate machines; --detach hands it over to {name}"
@@ -206,6 +210,18 @@ def _last_syncer(status: RunStatus) -> SyncerInfo | None:
         peer, address = status.election.syncer
         return SyncerInfo(peer=peer, address=address)
     return status.served_by
+
+
+def check_has_model(own: RunStatus) -> None:
+    """Raise TransferError if this machine knows the run's end, but lacks updates. Members must then keep theirs."""
+    if own.election is None:
+        return
+    _, _, complete_seq, _ = own.election.best
+    if complete_seq < own.seq:
+        raise TransferError(
+            "the run is finished, but its syncer left before this machine had the model",
+            remedy="repeat this command when that member is online",
+        )
 
 
 def adopt_report(folder: RunDir, own: RunStatus, syncers: RunStatus, log: EventLog) -> RunStatus:

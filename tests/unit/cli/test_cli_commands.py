@@ -34,6 +34,7 @@ from geo_diloco.errors import (
 from geo_diloco.manifest import RunManifest
 from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.tape import ReplayResult
+from geo_diloco.training.lifecycle.control import TrainingControl
 from tests.support.status_document import RUN, STATUS
 
 LOCAL = Invite(run=RUN, bootstraps=("/ip4/127.0.0.1/tcp/1/p2p/Qm1",))
@@ -67,6 +68,7 @@ class FakeNode:
 
     info: FounderInfo = FounderInfo()
     manifest = RunManifest()
+    control = TrainingControl()
 
     def run_founder(self, source: Path, config: PeerConfig, *, on_ready: Any) -> int:
         self.calls.append(("founder", source, config))

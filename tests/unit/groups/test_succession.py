@@ -6,9 +6,10 @@ from types import SimpleNamespace
 
 import pytest
 
+from geo_diloco.errors import TransferError
 from geo_diloco.groups.folder import GroupAddress, GroupRecord, MemberRecord, MemberSighting
 from geo_diloco.groups.runs.crew import GroupCrew
-from geo_diloco.groups.runs.succession import RECLAIM_S, patience
+from geo_diloco.groups.runs.succession import RECLAIM_S, check_has_model, patience
 from geo_diloco.runtime.wire.group import AWAITED_MAX, StandbyState
 
 RUN = "1" * 40
@@ -68,3 +69,12 @@ def test_a_run_is_awaited_until_the_owner_has_everything():
     record.settle(runs[-1], has_everything=False)
     record.settle(runs[1], has_everything=True)
     assert (record.ongoing, record.awaited) == ("", runs[2:])
+
+
+def test_a_model_is_not_collected_while_updates_are_missing():
+    def status(complete_seq):
+        return SimpleNamespace(seq=9, election=SimpleNamespace(best=(0, 2, complete_seq, "digest")))
+
+    check_has_model(status(9))
+    with pytest.raises(TransferError, match="repeat this command"):
+        check_has_model(status(7))

@@ -133,6 +133,16 @@ def test_a_trusted_member_that_restarts_without_the_owner_stands_by_again(start)
     assert standby_of(bench) == StandbyState.RUNNING
 
 
+def test_a_standby_completes_its_report_however_long_that_takes(start, lose_owner, monkeypatch):
+    bench = start()
+    bench.tell(GroupStage.TRAINING, **TRUSTED)
+    lose_owner()
+    bench.end(is_finished=True)
+    monkeypatch.setattr(member_module, "ABSENT_S", -1)
+    bench.act()
+    assert standby_of(bench) == StandbyState.RUNNING
+
+
 def test_a_result_outlasts_a_restart_and_another_run_until_it_is_collected(start, lose_owner, monkeypatch):
     bench = start()
     finish_alone(bench, lose_owner, monkeypatch)
