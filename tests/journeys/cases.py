@@ -9,7 +9,7 @@ from allpairspy import AllPairs
 
 from tests.journeys.choices import IMPOSSIBLE, PINNED, REFUSED, TABLE, Journey
 
-SEED = int(os.environ.get("JOURNEY_SEED") or 35)
+SEED = int(os.environ.get("JOURNEY_SEED") or 95)
 """Another seed gives other journeys for the same pairs."""
 _EXCLUDED = [*IMPOSSIBLE, *(names for names, _ in REFUSED.values())]
 _COLUMNS = [[each.name for each in column] for column in TABLE.values()]

@@ -96,7 +96,8 @@ def bases_were_streamed(run):
 
 
 def replay_passes(run):
-    for folder in ["founder", *run.learners, *run.root.glob("*/standby")]:
+    learners = [] if run.journey.network.is_group else run.learners  # members have deleted their files
+    for folder in ["founder", *learners, *run.root.glob("*/standby")]:
         result = run.ask("replay", folder)
         assert result["divergence"] is None
         assert result["num_events"] > 0
@@ -110,6 +111,11 @@ def status_is_true(run, status, export):
     assert status["commits"] == len(commits)
     assert status["tokens_total"] == commits[-1].tokens_total
     assert run.budget <= status["tokens_total"] <= run.trained()
+    assert export.facts["final"] == (export.facts["commit"] == len(commits))
+    assert export.facts["final"] or run.journey.output.snapshot
+    if run.journey.network.is_group:
+        _members_are_credited(run, status)
+        return
 
     merged = {each["peer"]: each["tokens_merged"] for each in status["learners"] + status["contributors"]}
     rounding = len(commits)  # each credit is rounded down, which shows in a count of samples
@@ -120,19 +126,17 @@ def status_is_true(run, status, export):
         assert merged[own["peer"]] == pytest.approx(own["tokens_merged"], rel=0.01, abs=rounding)
     assert sum(merged.values()) == pytest.approx(status["tokens_total"], rel=0.01, abs=rounding * len(merged))
 
-    assert export.facts["final"] == (export.facts["commit"] == len(commits))
-    assert export.facts["final"] or run.journey.output.snapshot
 
-
-def members_are_credited(run, status):
-    assert status["finished"]
-    assert run.budget <= status["tokens_total"] <= run.trained()
+def _members_are_credited(run, status):
+    """A member has a new learner in an extension."""
     merged = [each["tokens_merged"] for each in status["learners"] + status["contributors"]]
-    assert len(merged) == len(run.learners)
-    for name, member in run.members().items():
+    assert len(merged) == len(run.learners) * (2 if run.journey.midway.name == "extend" else 1)
+    assert run.contributions.keys() == set(run.member_names)
+    for name, member in run.contributions.items():
         assert member["runs"] == 1
-        assert member["tokens"] in merged
         assert 0 < member["tokens"] <= run.trained_by(name)
+    owners = sum(merged) - sum(each["tokens"] for each in run.contributions.values())
+    assert owners in (merged if run.journey.network.uses_finetune else [0])
 
 
 def reported_loss_is_true(run, status, export):
@@ -142,6 +146,9 @@ def reported_loss_is_true(run, status, export):
         return
     if run.journey.data.is_script:
         _script_is_kept(run, status, export)
+        return
+    if run.journey.network.uses_finetune:  # it writes no manifest that `preview` could read
+        assert export.facts["heldout_loss"] == pytest.approx(status["heldout"][-1][1])
         return
     rows = [json.loads(line) for line in run.command("preview", "run.toml", "--json").splitlines() if line[:1] == "{"]
     rows = [row for row in rows if row.pop("split") == "heldout"]
@@ -160,7 +167,8 @@ def report_raises_no_alarm(run, status):
     """Every journey learns its task, so a fine-tune's report must say to keep the model."""
     report = report_of(RunStatus.model_validate(status))
     is_served_by_release = run.syncer != "founder" and run.journey.machine.release  # which has no reports
-    if run.journey.data.stays_on_site or run.journey.data.is_script or is_served_by_release:
+    is_fine_tune = not (run.journey.training.is_from_scratch or run.journey.data.is_script)
+    if run.journey.data.stays_on_site or not is_fine_tune or is_served_by_release:
         assert report is None
         return
     assert report.verdict == "good", report
@@ -171,8 +179,8 @@ def report_raises_no_alarm(run, status):
         is_doubtful = not any(_recites(each) for each in report.examples)  # an answer's first word is chance
     verdict = "Keep this model only if you like its answers." if is_doubtful else "Keep this model."
     assert report.summary.startswith(verdict), report
-    if run.journey.network.uses_finetune:
-        assert f"Verdict: {verdict}" in run.log(run.owner)
+    if run.journey.network.is_group:
+        assert f"Verdict: {verdict}" in run.log(run.founder)
     elif run.syncer != "founder":
         assert f"report: Verdict: {verdict}" in run.log(run.syncer)
 

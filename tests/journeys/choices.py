@@ -40,6 +40,8 @@ class Training(Choice):
     learning_rate: float
     has_adapter: bool = True
     continues_adapter: bool = False
+    is_from_scratch: bool = False
+    """Such a run plans its own rate, since that is Muon's."""
     has_defaults: bool = False
     """Whether the run plans its own rate, budget and sequences. `learning_rate` is then only the plain loop's."""
     epoch_factor: float = 1
@@ -81,15 +83,17 @@ class Network(Choice):
     init_flags: tuple = ()
     join_flags: tuple = ()
     has_relay: bool = False
+    is_group: bool = False
     uses_finetune: bool = False
     """Whether one `finetune` command does it all. The learners after the first are then members of a group."""
 
 
 @dataclass(frozen=True, eq=False)
 class Midway(Choice):
-    happen: Callable | None
-    """Called with the `Run` once its learners are ready. It cannot end until the call returns. Not for `GroupRun`."""
+    happen: Callable
+    """Called with the `Run` once its learners are ready. It cannot end until the call returns."""
     needs_standby: bool = False
+    """In a group, the run then finishes without its owner, who collects the model."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -139,6 +143,7 @@ TABLE = {
         Training("lora", 0.005, init_flags=("--lora",)),
         Training("qlora", 0.005, init_flags=("--lora",), join_flags=("--quantize-base",), cost=2),
         Training("continued", 0.005, continues_adapter=True, epoch_factor=1.5),
+        Training("scratch", 0.002, has_adapter=False, is_from_scratch=True, init_flags=("--from-scratch",)),
     ],
     "data": [
         Data("messages", "jsonl", task.write_messages),
@@ -152,6 +157,7 @@ TABLE = {
         Network("private", init_flags=("--private",)),
         Network("relay", init_flags=("--private",), has_relay=True),
         Network("thin", join_flags=("--max-up", "192kbit")),
+        Network("group", is_group=True, cost=3),
     ],
     "output": [
         Output("syncer_folder", lambda run: run.root / run.syncer),
@@ -177,11 +183,11 @@ UNPAIRED = [
     Machine("streaming", streams=True),
     Output("gguf", lambda run: run.root / run.syncer, to_gguf=True),
     Network("thinnest", join_flags=("--max-up", "64kbit")),
-    Network("finetune", has_relay=True, uses_finetune=True),
+    Network("finetune", is_group=True, uses_finetune=True),
     Fleet("2", 2, epochs=3),
     Fleet("8", 8, epochs=6),
     Training("defaults", 0.0015, has_defaults=True, init_flags=("--lora",)),
-    Midway("founder_asleep", None),
+    Midway("founder_asleep", events.suspend_founder),
     Data("script", "jsonl", task.write_messages, is_script=True),
 ]
 """Values that only named journeys use, because their pairs would add little or cost too much."""
@@ -219,8 +225,7 @@ POPULAR = [
 FINETUNED = [
     "founder_killed-qwen3_base_fp16-frugal-lora-csv-finetune-syncer_folder-1",
     "calm-llama_bf16-default-continued-text-finetune-syncer_folder-1",
-    "takeover-moe_bf16-default-qlora-described-finetune-syncer_folder-3",
-    "takeover-gpt2_fp32-default-full-messages-finetune-syncer_folder-3",
+    "takeover-gpt2_fp32-default-full-described-finetune-syncer_folder-3",
     "founder_asleep-gemma3_base-default-lora-messages-finetune-syncer_folder-2",
     "calm-llama_wide-default-defaults-messages-finetune-syncer_folder-8",
 ]
@@ -229,6 +234,7 @@ FINETUNED = [
 REFUSED = {
     "calm-llama_bf16-fsdp-qlora-messages-open-syncer_folder-1": ({"fsdp", "qlora"}, "GD-103"),
     "calm-llama_bf16-v060-lora-described-open-syncer_folder-1": ({"v060", "described"}, "GD-202"),
+    "calm-llama_bf16-default-lora-own_parquet-group-syncer_folder-1": ({"own_parquet", "group"}, "GD-103"),
 }
 """For each combination that is not supported: a journey that tries it, its values, and the code of the refusal."""
 
@@ -238,6 +244,12 @@ IMPOSSIBLE = [
     {"own_parquet", "best"},
     # An invite exports from the syncer, and a standby that trains leaves as soon as it has completed the run.
     {"takeover", "invite"},
+    # Members delete a finished run, and its owner's command ends with it. 0.6.0 has no groups.
+    {"group", "learner_folder"},
+    {"group", "invite"},
+    {"group", "v060"},
+    # An owner that was away has no snapshots of that time.
+    {"group", "takeover", "best"},
     # The learner of 0.6.0 crashes if LoRA trains the rows of tokens.
     *(
         {"v060", model, training}
@@ -289,5 +301,5 @@ class Journey:
 
     @property
     def refusal(self):
-        """The code with which `init` or `join` must refuse this journey, or None."""
+        """The code with which `init`, `start` or `join` must refuse this journey, or None."""
         return next((code for names, code in REFUSED.values() if names <= set(self.names)), None)

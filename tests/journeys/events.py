@@ -1,8 +1,12 @@
 """What happens in the middle of a journey. Each function takes the `Run`, whose learners are ready to begin."""
 
+import math
 import os
+import signal
+import time
 
 from geo_diloco.node import list_snapshots
+from geo_diloco.node.services.setbacks import OUTAGE_MS
 from tests.journeys import command
 
 
@@ -20,6 +24,19 @@ def kill_founder(run):
     run.reach_midway()
     run.kill("founder")
     run.serve("founder", "start", "founder")
+
+
+def suspend_founder(run):
+    """The learners have time for all the rest of the budget, and must leave some of it."""
+    run.reach_midway()
+    run.processes[run.founder].send_signal(signal.SIGSTOP)
+    try:
+        run.allow(math.inf)
+        time.sleep(OUTAGE_MS / 1000 + 1)
+        run.allow(0)
+    finally:
+        run.processes[run.founder].send_signal(signal.SIGCONT)
+    assert run.trained() < 0.95 * run.budget
 
 
 def take_over(run):

@@ -1,18 +1,18 @@
-"""Take a journey through `finetune`. The first learner is the owner's machine, and the others are a group's members."""
+"""Take a journey through a group: with `start --group`, whose learners are all members, or with `finetune`."""
 
 import json
 import math
 import signal
-import time
+from collections import Counter
 from contextlib import nullcontext, suppress
 
-from geo_diloco.errors import DirectoryError
+from geo_diloco.errors import DirectoryError, RunDirError
 from geo_diloco.node import fetch_status, folder_status
-from geo_diloco.node.services.setbacks import OUTAGE_MS
 from tests.journeys import command, task
-from tests.journeys.run import HELD_AT, MIDWAY, PACE_MS, Run
+from tests.journeys.run import HELD_AT, MIDWAY, PACE_MS, Refused, Run
 from tests.support.forks import FORK_CHILDREN, REPOSITORY
 from tests.support.ports import free_port
+from tests.support.torchrun import AGENT
 
 
 class GroupRun(Run):
@@ -20,13 +20,13 @@ class GroupRun(Run):
 
     def __init__(self, root, journey, start, inside=lambda name: nullcontext()):
         super().__init__(root, journey, start)
-        self.owner = self.learners[0]
-        self.member_names = self.learners[1:]
-        self.has_group = bool(self.member_names)
+        self.owner = "founder"
+        self.member_names = self.learners
+        self.folder = root / "founder"
         self.budget = 0
         self._inside = inside
-        self._data = root / f"rows.{journey.data.suffix}"
-        journey.data.write(self._data, task.examples()[0])
+        self._joined = Counter()
+        self._finished = Counter()
 
     def state_of(self, name):
         machine = name if name in self.member_names else self.owner
@@ -37,19 +37,21 @@ class GroupRun(Run):
         own["GEO_DILOCO_PACE_MS"] = str(PACE_MS)
         return self._environment | own | {command.GROUP_VARIABLE: "1", "PYTHONPATH": str(REPOSITORY)}
 
-    def begin(self, name, *arguments, variables=None, code=REPOSITORY, module=command):
-        environment = self.variables_of(name)
-        program = self.python, FORK_CHILDREN, "-P", "-m", module.__name__
+    def begin(self, name, *arguments, variables=None, code=REPOSITORY, module=command, launcher=()):
+        environment = self.variables_of(name) | (variables or {})
+        program = self.python, FORK_CHILDREN, "-P", *launcher, "-m", module.__name__
         with self._inside(name):
-            self.launch(name, *program, *arguments, environment=environment | (variables or {}), cwd=self.root)
+            self.launch(name, *program, *arguments, environment=environment, cwd=self.root)
+
+    def wait_said(self, name, text):
+        self.wait(lambda: text in self.log(name), f"{name} to say {text!r}")
 
     # ---- the group
 
     def gather(self):
-        if not self.has_group:
+        if not self.member_names:
             return
-        self.relay_flags = "--port", 0, "--http-port", free_port(), "--state-dir", "relay"
-        self.begin("relay", "bootstrap", "--relay", *self.relay_flags, "--json")
+        self.begin("relay", *self.relay_command(), "--json")
         self.create("--relay", self.wait_printed("relay")["relay"])
         for name in self.member_names:
             self.start_member(name)
@@ -57,12 +59,29 @@ class GroupRun(Run):
         if self.journey.midway.needs_standby:
             self.trust(self.member_names[0])
 
+    def relay_command(self):
+        return "bootstrap", "--relay", "--port", 0, "--http-port", free_port(), "--state-dir", "relay"
+
     def create(self, *flags):
         self.invite = self.ask("group", "create", "lab", *flags)["invite"]
 
-    def start_member(self, name, *flags):
-        usual = "--name", name, *self.journey.training.join_flags
-        self.begin(name, "join", self.invite, *usual, *flags)
+    def start_member(self, name, *flags, job=()):
+        """`job` has options of torchrun, which starts the first learner if that has several ranks."""
+        journey = self.journey
+        usual = ["--name", name, *journey.training.join_flags]
+        if name == self.learners[0]:
+            usual += journey.machine.join_flags
+        if name == self.learners[0] and journey.machine.ranks > 1:
+            job = f"--nproc-per-node={journey.machine.ranks}", f"--master-port={free_port()}"
+        launcher = ("-c", AGENT, "--master-addr=127.0.0.1", *job) if job else ()
+        self.begin(name, "join", self.invite, *usual, *flags, launcher=launcher)
+        self._finished[name] = 0
+
+    def stop_member(self, name):
+        """torchrun itself would answer a signal with a traceback."""
+        self.begin("leave", "leave", variables={"XDG_STATE_HOME": str(self.state_of(name).parent)})
+        self.expect_end("leave")
+        assert self.ended(name) == 0
 
     def wait_waiting(self, names):
         self.wait(lambda: all("is waiting for runs" in self.log(name) for name in names), f"{names} to start")
@@ -71,44 +90,78 @@ class GroupRun(Run):
         self.command("group", "trust", "lab", *names)
 
     def members(self):
-        return {each["name"]: each for each in self.ask("group", "members")} if self.has_group else {}
-
-    def disband(self):
-        """Members must have removed the run's files by themselves."""
-        for name in self.member_names:
-            self.wait(lambda name=name: not self.run_folders(name), f"{name} to remove the run")
-            assert self.stop(name) == 0
-        if self.has_group:
-            assert self.stop("relay") == 0
+        return {each["name"]: each for each in self.ask("group", "members")} if self.member_names else {}
 
     def run_folders(self, name):
         return list(self.state_of(name).glob("memberships/*/group-run-*"))
 
-    # ---- a fine-tune
+    # ---- the stages
 
-    def finetune(self, to, *more, model=None):
-        """Start the command. Its learners stop before their first step, until `allow` lets them go on."""
-        journey = self.journey
-        flags = [*journey.data.init_flags, *journey.training.join_flags, *journey.machine.join_flags]
-        flags += [*self.plan_flags(journey.epochs), "--name", self.owner, "--to", to]
-        flags += [] if journey.training.has_adapter else ["--no-lora"]
-        flags += ["--group", "lab"] if self.has_group else []
-        if journey.data.is_chat and journey.model.template == "chatml" and not journey.training.continues_adapter:
-            flags += ["--chat-template", "chatml"]
-        self.arguments = "finetune", model or self.start_folder, self._data, *flags, *more
-        for name in self.learners:
-            self._steps(name).unlink(missing_ok=True)
+    def open(self):
         self.allow(0)
+        self.gather()
+        self.serve("founder", "start", "run.toml", "--group", "lab", "--run-dir", "founder")
+
+    def serve(self, name, *arguments):
+        """Start the owner's command, and wait until it has opened the run."""
+        if self.founder in self.processes:
+            self.expect_end(self.founder)
+        self.founder = name
+        self.arguments = arguments
+        self.may_fail = {name}
         self.repeat()
+        self.wait(lambda: "  learner" in self.log(name) or self.processes[name].poll(), "the run to open")
+        self.may_fail = set()
+        if self.processes[name].poll():
+            raise Refused(self.log(name))
 
     def repeat(self):
-        self.begin(self.owner, *self.arguments)
+        self.begin(self.founder, *self.arguments)
 
-    def wait_ready(self, names):
-        self.wait(lambda: all(map(self._starts_of, names)), f"{names} to be ready")
-        (pointer,) = [each for each in self.state_of(self.owner).glob("finetunes/*") if not each.suffix]
-        self.folder = self.root / pointer.read_text()
-        self.budget = json.loads((self.folder / "manifest.json").read_text())["stop"]["tokens"]
+    def streams(self, name):
+        return False
+
+    def join(self, names):
+        """Start those members that were stopped, and wait until each has a new learner that is ready."""
+        for name in set(names).intersection(self.member_names) - self.processes.keys():
+            self.start_member(name)
+        self.wait(lambda: all(self._starts_of(name) > self._joined[name] for name in names), f"{names} to be ready")
+        self._joined |= {name: self._starts_of(name) for name in names}
+
+    def expect_end(self, name):
+        """A member stays, and says that it has finished."""
+        if name in self.member_names:
+            self.wait(lambda: self.log(name).count("finished, with") > self._finished[name], f"{name} to finish")
+            self._finished[name] += 1
+        elif name in self.processes:
+            super().expect_end(name)
+
+    def train(self):
+        self.join(self.learners)
+        if self.journey.midway.needs_standby:
+            self._finish_without_owner()
+            return
+        self.journey.midway.happen(self)
+        self.finish()
+
+    def finish(self, count=None):
+        def are_connected():
+            return sum(each["connected"] for each in self.status_now()["learners"]) == (count or len(self.learners))
+
+        self.wait(are_connected, "all learners to be connected")
+        self.allow(math.inf)
+        self.expect_end(self.founder)
+
+    def end(self):
+        """Members must have removed the run's files by themselves."""
+        self.contributions = self.members()
+        for name in self.member_names:
+            self.wait(lambda name=name: not self.run_folders(name), f"{name} to remove the run")
+            self.stop_member(name)
+        if self.member_names:
+            assert self.stop("relay") == 0
+
+    # ---- events
 
     def status_now(self):
         with self._inside(self.owner):
@@ -119,30 +172,11 @@ class GroupRun(Run):
         self.wait(lambda: self.trained() >= MIDWAY * self.budget, "the middle of the run")
         self.wait(lambda: self.status_now()["commits"], "a commit")
 
-    def interrupt(self):
-        """Bring about the journey's midway event."""
-        events = {
-            "calm": lambda: None,
-            "founder_killed": self._kill_owner,
-            "founder_asleep": self._suspend_owner,
-            "learner_killed": self._kill_member,
-            "takeover": self._finish_without_owner,
-        }
-        events[self.journey.midway.name]()
-
-    def _kill_owner(self):
-        self.reach_midway()
-        self.restart(self.owner, self.repeat)
-        assert "resuming" in self.log(self.owner)
-
-    def wait_said(self, name, text):
-        self.wait(lambda: text in self.log(name), f"{name} to say {text!r}")
-
     def wait_syncer(self, is_owner):
         """Wait until the owner's machine or another serves the run."""
 
         def check():
-            with suppress(DirectoryError), self._inside(self.member_names[-1]):
+            with suppress(DirectoryError, RunDirError), self._inside(self.member_names[-1]):
                 status = fetch_status(self.folder / "invite.txt", self._standby_addresses())
                 return status["role"] == "syncer" and status["is_founder"] == is_owner and status
 
@@ -153,41 +187,28 @@ class GroupRun(Run):
         return [each["standby_address"] for each in record["members"].values() if each["standby_address"]]
 
     def lose_owner(self):
-        self.wait_said(self.owner, "the run would survive this machine")
+        """Kill the owner's command. Without a third machine for an election, close its terminal instead."""
+        has_voter = len(self.member_names) > 1
+        self.wait_said(self.founder, "would survive this machine" if has_voter else "--detach hands it over")
         self.reach_midway()
-        self.stop(self.owner, signal.SIGKILL)
+        self.stop(self.founder, signal.SIGKILL if has_voter else signal.SIGHUP)
         self.wait_syncer(is_owner=False)
 
     def _finish_without_owner(self):
         """The last member restarts while the owner is away, and the trusted one once it holds the model."""
         trusted = self.member_names[0]
+        last = self.member_names[-1]
         self.lose_owner()
-        self.restart(self.member_names[-1], lambda: self.start_member(self.member_names[-1]))
+        self.restart(last, lambda: self.start_member(last))
         self.allow(math.inf)
         for name in self.member_names:
-            self.wait_said(name, "finished, with")
+            self.expect_end(name)
         self.wait(lambda: list(self.state_of(trusted).glob("memberships/*/*/standby/complete")), "the report")
-        assert self.stop(trusted) == 0
+        self.stop_member(trusted)
         self.start_member(trusted)
         self.wait_waiting([trusted])
         self.repeat()
-        self.expect_end(self.owner)
-
-    def _kill_member(self):
-        self.reach_midway()
-        self.restart(self.member_names[0], lambda: self.start_member(self.member_names[0]))
-
-    def _suspend_owner(self):
-        """The learners have time for all the rest of the budget, and must leave some of it."""
-        self.reach_midway()
-        self.processes[self.owner].send_signal(signal.SIGSTOP)
-        try:
-            self.allow(math.inf)
-            time.sleep(OUTAGE_MS / 1000 + 1)
-            self.allow(0)
-        finally:
-            self.processes[self.owner].send_signal(signal.SIGCONT)
-        assert self.trained() < 0.95 * self.budget
+        self.expect_end(self.founder)
 
     def restart(self, name, start, number=signal.SIGKILL):
         before = self._starts_of(name)
@@ -195,13 +216,51 @@ class GroupRun(Run):
         start()
         self.wait(lambda: self._starts_of(name) > before, f"{name} to train again")
 
-    def finish(self, count=None):
-        if self.owner not in self.processes:  # it has collected the model
-            return
 
-        def are_connected():
-            return sum(each["connected"] for each in self.status_now()["learners"]) == (count or len(self.learners))
+class FinetuneRun(GroupRun):
+    """The first learner is the owner's machine, and the others are members. One command does it all."""
 
-        self.wait(are_connected, "all learners to be connected")
-        self.allow(math.inf)
-        self.expect_end(self.owner)
+    def __init__(self, root, journey, start, inside=lambda name: nullcontext()):
+        super().__init__(root, journey, start, inside)
+        self.owner = self.founder = self.learners[0]
+        self.member_names = self.learners[1:]
+        self._data = root / f"rows.{journey.data.suffix}"
+        journey.data.write(self._data, task.examples()[0])
+
+    def init(self, pairs, epochs):
+        pass
+
+    def open(self):
+        self.gather()
+        self.finetune("model")
+        self.wait_ready(self.learners)
+        (self.root / "founder").symlink_to(self.folder)
+
+    def kill(self, name):
+        super().kill(self.owner if name == "founder" else name)
+
+    def serve(self, name, *arguments):
+        self.repeat()
+        self.join([self.owner])
+        assert "resuming" in self.log(self.owner)
+
+    def finetune(self, to, *more, model=None):
+        """Start the command. Its learners stop before their first step, until `allow` lets them go on."""
+        journey = self.journey
+        flags = [*journey.data.init_flags, *journey.training.join_flags, *journey.machine.join_flags]
+        flags += [*self.plan_flags(journey.epochs), "--name", self.owner, "--to", to]
+        flags += [] if journey.training.has_adapter else ["--no-lora"]
+        flags += ["--group", "lab"] if self.member_names else []
+        if journey.data.is_chat and journey.model.template == "chatml" and not journey.training.continues_adapter:
+            flags += ["--chat-template", "chatml"]
+        self.arguments = "finetune", model or self.start_folder, self._data, *flags, *more
+        for name in self.learners:
+            self._steps(name).unlink(missing_ok=True)
+        self.allow(0)
+        self.repeat()
+
+    def wait_ready(self, names):
+        self.wait(lambda: all(map(self._starts_of, names)), f"{names} to be ready")
+        (pointer,) = [each for each in self.state_of(self.owner).glob("finetunes/*") if not each.suffix]
+        self.folder = self.root / pointer.read_text()
+        self.budget = json.loads((self.folder / "manifest.json").read_text())["stop"]["tokens"]

@@ -42,7 +42,8 @@ def unseen_loss(model, tokenizer, *, is_chat):
 def losses(journey, start):
     """Return the unseen loss before and after training. `start` is the folder that `init` was given."""
     training = journey.training
-    kind = training.continues_adapter, training.has_adapter, journey.learning_rate, journey.data.is_chat
+    kind = training.is_from_scratch, training.continues_adapter, training.has_adapter
+    kind += journey.learning_rate, journey.data.is_chat
 
     def build(folder):
         (folder / "losses.json").write_text(json.dumps(_train(journey, start)))
@@ -55,6 +56,8 @@ def _initial_model(journey, start):
     if journey.training.continues_adapter:
         return load(start, is_trainable=True)
     model, tokenizer = load(start)
+    if journey.training.is_from_scratch:
+        model = transformers.AutoModelForCausalLM.from_config(model.config, dtype=torch.float32)
     if journey.data.is_chat and journey.model.template == "plain":
         tokenizer.chat_template = models.PLAIN
     if journey.data.is_chat and journey.model.template == "chatml":

@@ -146,7 +146,8 @@ class Run(Peers):
     def plan_flags(self, epochs):
         if self.journey.training.has_defaults:
             return []
-        return ["--epochs", epochs, "--learning-rate", self.journey.learning_rate, "--sequence-length", SEQUENCE_LENGTH]
+        rate = [] if self.journey.training.is_from_scratch else ["--learning-rate", self.journey.learning_rate]
+        return ["--epochs", epochs, *rate, "--sequence-length", SEQUENCE_LENGTH]
 
     def _init_script(self, epochs):
         flags = *self.journey.training.init_flags, *self.journey.network.init_flags
@@ -161,7 +162,7 @@ class Run(Peers):
         else:
             self.budget = int(tomllib.loads(text)["stop"]["tokens"] * epochs / PLANNED_EPOCHS)
             text = re.sub(r"(?m)^tokens = .*", f"tokens = {self.budget}", text)
-        if self.journey.midway.needs_standby:
+        if self.journey.midway.needs_standby and not self.journey.network.is_group:
             text += "\n[election]\none_machine = true\n"
         manifest.write_text(text)
 

@@ -1,10 +1,10 @@
-"""Take real processes from `init` to a loaded export."""
+"""Take real processes from `init` or `finetune` to a loaded export."""
 
 import pytest
 
 from tests.journeys import cases, checks, models, task
 from tests.journeys.choices import FINETUNED, POPULAR, Journey
-from tests.journeys.group import GroupRun
+from tests.journeys.group import FinetuneRun, GroupRun
 from tests.journeys.run import Refused, Run, earlier_adapter
 
 
@@ -15,8 +15,17 @@ def starting_point(journey):
     return earlier_adapter(Journey.named(f"calm-{journey.model.name}-default-lora-messages-open-invite-1"), base)
 
 
+def run_of(journey, root):
+    network = journey.network
+    kind = FinetuneRun if network.uses_finetune else GroupRun if network.is_group else Run
+    return kind(root, journey, starting_point(journey))
+
+
 def export(run):
     """Export the run, and then its merged model if it has an adapter. Return the folders."""
+    if run.journey.network.uses_finetune:
+        assert not (run.root / "model/adapter_config.json").exists()
+        return [run.root / "model"]
     output = run.journey.output
     flags = ["--snapshot", output.snapshot] if output.snapshot else []
     forms = {"adapter": [], "model": ["--merge"]} if run.journey.training.has_adapter else {"model": []}
@@ -28,9 +37,9 @@ def export(run):
 @pytest.mark.slow
 @pytest.mark.integration
 @pytest.mark.filterwarnings("ignore:Found unexpected adapter keys")  # Qwen3.5's has the names of two classes
-@pytest.mark.parametrize("journey", [*cases.journeys(cases.SEED), *map(Journey.named, POPULAR)], ids=str)
+@pytest.mark.parametrize("journey", [*cases.journeys(cases.SEED), *map(Journey.named, POPULAR + FINETUNED)], ids=str)
 def test_journey(journey, tmp_path):
-    with Run(tmp_path, journey, starting_point(journey)) as run:
+    with run_of(journey, tmp_path) as run:
         try:
             run.init(task.examples()[0], journey.epochs)
             run.open()
@@ -49,43 +58,18 @@ def test_journey(journey, tmp_path):
         for each in exports:
             checks.answers_stop(journey, each)
             checks.status_is_true(run, status, each)
-        if journey.training.has_adapter:
+        if len(exports) > 1:
             checks.exports_agree(journey, *exports)
         if journey.training.has_adapter and journey.model.has_vision:
             checks.multimodal_class_agrees(journey, *exports)
         if journey.output.to_gguf:
             checks.llama_cpp_agrees(run, exports[-1])
         checks.budget_suits_the_fleet(run, status)
+        if journey.midway.name == "founder_asleep":
+            checks.outage_is_named(run, exports[-1])
         checks.bases_were_streamed(run)
         checks.reported_loss_is_true(run, status, exports[-1])
         checks.report_raises_no_alarm(run, status)
         checks.replay_passes(run)
         checks.no_traceback(run)
     checks.loss_is_close_to_a_plain_loops(run, exports[-1])
-
-
-@pytest.mark.slow
-@pytest.mark.integration
-@pytest.mark.parametrize("journey", [Journey.named(each) for each in FINETUNED], ids=str)
-def test_finetune_journey(journey, tmp_path):
-    with GroupRun(tmp_path, journey, starting_point(journey)) as run:
-        run.gather()
-        run.finetune("model")
-        run.wait_ready(run.learners)
-        run.interrupt()
-        run.finish()
-
-        export = checks.Export(tmp_path / "model")
-        status = run.ask("status", run.folder)
-        assert export.facts["final"]
-        assert not (export.folder / "adapter_config.json").exists()
-        checks.answers_stop(journey, export)
-        checks.members_are_credited(run, status)
-        checks.budget_suits_the_fleet(run, status)
-        if journey.midway.name == "founder_asleep":
-            checks.outage_is_named(run, export)
-        checks.report_raises_no_alarm(run, status)
-        assert run.ask("replay", run.folder)["divergence"] is None
-        run.disband()
-        checks.no_traceback(run)
-    checks.loss_is_close_to_a_plain_loops(run, export)

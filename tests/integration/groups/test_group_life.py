@@ -13,7 +13,7 @@ from benchmarks.support.namespaces import Namespaces
 from geo_diloco.runtime.wire.group import GroupInvite
 from tests.journeys import checks, command, models
 from tests.journeys.choices import Fleet, Journey
-from tests.journeys.group import GroupRun
+from tests.journeys.group import FinetuneRun
 from tests.journeys.run import Run, _code_of
 from tests.support.net.tinyproxy import require_network_tools
 from tests.support.ports import free_port
@@ -42,7 +42,7 @@ def test_members_behind_routers_join_once_and_serve_three_runs(tmp_path):
         network = stack.enter_context(Namespaces(9))
         for name in machines:
             network.place_behind(hosts[name], hosts[name] + 4, nat=True)
-        run = GroupRun(tmp_path, with_machines(4), base_of(FIRST), lambda name: network.inside(hosts.get(name, 1)))
+        run = FinetuneRun(tmp_path, with_machines(4), base_of(FIRST), lambda name: network.inside(hosts.get(name, 1)))
         stack.enter_context(run)
 
         def start_relay():
@@ -104,13 +104,13 @@ def test_members_behind_routers_join_once_and_serve_three_runs(tmp_path):
         assert bases == {each: each.stat().st_ino for each in bases}, "a base was downloaded again"
         assert sum(each.stat().st_size > 100_000 for each in bases) == 2
         run.member_names.remove(removed)
-        run.disband()
+        run.end()
         checks.no_traceback(run)
 
 
 @pytest.mark.parametrize("runs", [1, pytest.param(100, marks=[pytest.mark.weekly, pytest.mark.timeout(7200)])])
 def test_an_idle_member_stays_small_and_obeys_its_user(runs, tmp_path):
-    with GroupRun(tmp_path, with_machines(2), base_of(FIRST)) as run:
+    with FinetuneRun(tmp_path, with_machines(2), base_of(FIRST)) as run:
         (member,) = run.member_names
         run.create("--announce", "127.0.0.1", "--port", free_port(2))
         variables = {"XDG_STATE_HOME": str(run.state_of(member).parent), "XDG_CONFIG_HOME": str(tmp_path / "config")}
@@ -156,7 +156,7 @@ def _use_after_a_run(run, member, number):
 
 
 def test_a_second_finetune_waits_its_turn(tmp_path):
-    with GroupRun(tmp_path, with_machines(2), base_of(FIRST)) as run:
+    with FinetuneRun(tmp_path, with_machines(2), base_of(FIRST)) as run:
         run.create("--announce", "127.0.0.1", "--port", free_port(2))
         run.start_member(*run.member_names)
         run.wait_waiting(run.member_names)
@@ -173,7 +173,7 @@ def test_a_second_finetune_waits_its_turn(tmp_path):
 
 
 def test_a_groups_run_takes_a_released_learner_and_a_standby(tmp_path):
-    with GroupRun(tmp_path, with_machines(2), base_of(FIRST)) as run:
+    with FinetuneRun(tmp_path, with_machines(2), base_of(FIRST)) as run:
         run.gather()
         run.finetune("model")
         run.wait_ready(run.learners)
@@ -203,7 +203,7 @@ def _standbys(run):
 
 
 def test_alone_it_opens_no_port_and_resumes_after_ctrl_c(tmp_path):
-    with GroupRun(tmp_path, with_machines(1), base_of(FIRST)) as run:
+    with FinetuneRun(tmp_path, with_machines(1), base_of(FIRST)) as run:
         run.finetune("model")
         run.wait_ready(run.learners)
         run.reach_midway()

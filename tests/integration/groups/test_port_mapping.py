@@ -9,7 +9,7 @@ from benchmarks.support.namespaces import Namespaces
 from geo_diloco.runtime.net import port_mapping
 from tests.integration.groups.test_group_life import FIRST, base_of, with_machines
 from tests.journeys import checks
-from tests.journeys.group import GroupRun
+from tests.journeys.group import FinetuneRun
 from tests.support.net.tinyproxy import require_network_tools
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
@@ -64,7 +64,7 @@ def home(tmp_path):
     def inside(name):
         return network.inside(MEMBER if name == "learner1" else OWNER)
 
-    with Namespaces(3) as network, GroupRun(tmp_path, with_machines(2), base_of(FIRST), inside) as run:
+    with Namespaces(3) as network, FinetuneRun(tmp_path, with_machines(2), base_of(FIRST), inside) as run:
         yield Home(network, run)
 
 

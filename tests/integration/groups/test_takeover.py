@@ -8,11 +8,9 @@ import pytest
 
 from geo_diloco.runtime.storage.chain import read_log, winning_chain
 from tests.integration.groups.test_group_life import FIRST, base_of, with_machines
-from tests.journeys import checks, command
-from tests.journeys.group import GroupRun
-from tests.support.forks import FORK_CHILDREN, REPOSITORY
+from tests.journeys import checks
+from tests.journeys.group import FinetuneRun
 from tests.support.ports import free_port
-from tests.support.torchrun import AGENT
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
@@ -22,7 +20,7 @@ def commits_of(run):
 
 
 def test_the_owner_returns_stops_everybody_and_outlasts_the_trusted_member(tmp_path):
-    with GroupRun(tmp_path, with_machines(3), base_of(FIRST)) as run:
+    with FinetuneRun(tmp_path, with_machines(3), base_of(FIRST)) as run:
         trusted, other = run.member_names
         run.gather()
         run.finetune("model", "--epochs", 4)
@@ -60,16 +58,14 @@ def test_the_owner_returns_stops_everybody_and_outlasts_the_trusted_member(tmp_p
 
 
 def test_a_site_of_two_nodes_takes_over_a_pretraining_run_and_its_extension(tmp_path):
-    with GroupRun(tmp_path, with_machines(2), base_of(FIRST)) as run:
+    with FinetuneRun(tmp_path, with_machines(2), base_of(FIRST)) as run:
         (site,) = run.member_names
         run.create("--announce", "127.0.0.1", "--port", free_port(2))
         port = free_port()
-        for node, name in enumerate((site, "node")):
-            job = "--nnodes=2", f"--node-rank={node}", "--master-addr=127.0.0.1", f"--master-port={port}"
-            flags = "--name", site, "--parallel", "fsdp", "--announce", "127.0.0.1", "--host", "127.0.0.1", "--port", 0
-            variables = run.variables_of(name) | {"XDG_STATE_HOME": str(tmp_path / f"{name}-state")}
-            program = run.python, FORK_CHILDREN, "-c", AGENT, *job, "-m", command.__name__
-            run.launch(name, *program, "join", run.invite, *flags, environment=variables, cwd=REPOSITORY)
+        run.member_names.append("node")
+        flags = "--name", site, "--parallel", "fsdp", "--announce", "127.0.0.1", "--host", "127.0.0.1", "--port", 0
+        for node, name in enumerate(run.member_names):
+            run.start_member(name, *flags, job=("--nnodes=2", f"--node-rank={node}", f"--master-port={port}"))
         run.wait_waiting([site])
         run.trust(site)
         plan = "--from-scratch", "--data", "rows.jsonl", "--device", "cpu", "--epochs", 1, "--sequence-length", 80
