@@ -28,6 +28,7 @@ import psutil
 from benchmarks.fleet.jobs import COPY_S, JOBS, STEP_S, UP_MBIT, Job, Row, score, write_small_model
 from benchmarks.fleet.peer import PRELOADED, Device, Variation, run_command
 from benchmarks.fleet.report import RESULTS
+from benchmarks.support.internet import Internet
 from benchmarks.support.namespaces import Namespaces
 from geo_diloco.manifest.codecs import typical_bits
 from geo_diloco.node.folder.rundir import RunDir, read_manifest
@@ -73,7 +74,7 @@ class Arm:
 class Peers:
     """The processes of one arm. Their logs and state folders go to `home`."""
 
-    def __init__(self, home: Path, network: Namespaces, job: Job, arm: Arm) -> None:
+    def __init__(self, home: Path, network: Namespaces | Internet, job: Job, arm: Arm) -> None:
         self.home = home
         self.network = network
         self.speed = job.pace / arm.learners
@@ -111,13 +112,16 @@ class Peers:
         """Return the tokens that all devices have computed."""
         return sum(int(word) for each in self.home.glob("*.tokens") for word in each.read_text().split())
 
+    def kill(self, process: BaseProcess) -> None:
+        self._running.remove(process)
+        for each in family(process):
+            with suppress(psutil.NoSuchProcess):
+                each.kill()
+        process.join()
+
     def stop(self) -> None:
         while self._running:
-            process = self._running.pop()
-            for each in family(process):
-                with suppress(psutil.NoSuchProcess):
-                    each.kill()
-            process.join()
+            self.kill(self._running[-1])
 
 
 def family(process: BaseProcess) -> list[psutil.Process]:

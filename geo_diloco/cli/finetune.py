@@ -98,7 +98,7 @@ def _run(request: RunRequest, choices: ServingChoices, to: Path | None, command_
     assert request.model and request.data
     require_dht("a fine-tune's founder")
     names = [_short_name(request.model), _short_name(Path(request.data[0]).stem)]
-    pending = PendingRun.of_finetune(request, choices.group and choices.group.name)
+    pending = PendingRun.of_finetune(request, None if choices.group is None else choices.group.name)
     view = RunView()
     with serving(pending, choices, view) as run:
         _check_target(to)  # the command before this one may have taken it

@@ -98,6 +98,10 @@ def _table(found: Sequence[Mapping[str, Any]]) -> str:
     rows = [("ID", "NAME", "DEVICE", "RUNS", "TOKENS", "TRUSTED", "STATE")]
     for each in found:
         state = f"{each['state']}: {each['detail']}" if each["detail"] else each["state"]
+        if each["holds_model"]:
+            state += "; holds a finished model, which its command collects"
+        elif each["stands_by"]:
+            state += "; can serve the run"
         counts = str(each["runs"]), f"{each['tokens']:,}"
         rows.append((each["id"][:8], each["name"], each["device"], *counts, "yes" if each["trusted"] else "no", state))
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]

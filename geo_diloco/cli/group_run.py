@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -102,11 +101,10 @@ def refuse_addresses(flags: dict[str, object]) -> None:
 
 
 def _checked_manifest(source: Path) -> RunManifest:
-    """A group's new runs are private."""
     from geo_diloco.config import load_manifest
     from geo_diloco.groups.consent import check_suits_group
     from geo_diloco.node.folder.rundir import RunDir, read_manifest
 
-    manifest = read_manifest(RunDir(source)) if source.is_dir() else replace(load_manifest(source), admission="token")
+    manifest = read_manifest(RunDir(source)) if source.is_dir() else load_manifest(source)
     check_suits_group(manifest)
     return manifest

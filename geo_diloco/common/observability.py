@@ -148,7 +148,8 @@ class EventLog:
         # ValueError: closed; RuntimeError: a signal handler interrupted a write to the same stream
         with suppress(OSError, ValueError, RuntimeError):
             if self._stream is not None:
-                print(printable(f"{record['topic']}: {hide_invites(shown)}"), file=self._stream, flush=True)
+                line = printable(f"{record['topic']}: {hide_invites(shown)}")
+                print(f"{line}\n", end="", file=self._stream, flush=True)  # one write, so that threads do not mix lines
                 EventLog.shown_at = time.monotonic()
 
 

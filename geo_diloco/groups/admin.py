@@ -83,7 +83,8 @@ def list_members(folder: GroupFolder, warn: Callable[[str], None]) -> list[dict[
             warn(f"the members can't be asked: {error}")
     sightings = folder.sightings()
     rows = []
-    for key, member in folder.read().members.items():
+    record = folder.read()
+    for key, member in record.members.items():
         seen = sightings.get(key, MemberSighting())
         rows.append(
             {
@@ -96,6 +97,8 @@ def list_members(folder: GroupFolder, warn: Callable[[str], None]) -> list[dict[
                 "runs": member.runs,
                 "tokens": member.tokens,
                 "trusted": member.is_trusted,
+                "stands_by": seen.stands_by(seen.run),
+                "holds_model": seen.is_online and any(seen.kept.get(run) for run in record.awaited),
             }
         )
     return sorted(rows, key=lambda row: str(row["name"]))

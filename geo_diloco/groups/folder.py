@@ -113,7 +113,7 @@ class MemberSighting(BaseModel):
     kept: dict[str, bool] = {}
 
     def stands_by(self, run: str) -> bool:
-        states = (StandbyState.STARTING, StandbyState.RUNNING, StandbyState.COMPLETE)
+        states = (StandbyState.CHANGING, StandbyState.RUNNING, StandbyState.COMPLETE)
         return self.is_online and self.run == run and self.standby in states
 
     @property

@@ -320,7 +320,9 @@ class GroupMember:
         if not self._standby.can_serve(announced):
             return False
         if announced.stage == GroupStage.FINISHED:
-            return bool(announced.standby_invite) and self._membership.is_awaited(self._run)
+            return bool(announced.standby_invite or self._standby.run) and self._membership.is_awaited(self._run)
+        if self._has_seen_end and self._run not in self._kept:  # there is nothing left to serve
+            return False
         if self._kept.get(self._run) and self._is_owner_away:
             return self._standby.is_busy and time.monotonic() - self._standby.completed_at < LINGER_S
         return announced.stage in (GroupStage.PREPARING, *_HAS_RUN)
@@ -373,6 +375,9 @@ class GroupMember:
             self._make_room(announced)
         if is_due or self._standby.run:
             self._kept = self._membership.kept_runs()
+        if self._standby.waiting_result and self._standby.waiting_result not in self._kept:
+            self._standby.waiting_result = ""
+            self._say("the model that waited here is deleted")
 
     def _make_room(self, announced: Announcement | None) -> None:
         is_learning = self._learner is not None and bool(self._learner.run)

@@ -12,10 +12,11 @@ import tomli_w
 from pydantic import BaseModel
 
 from geo_diloco.config import PeerConfig, default_root, state_root
-from geo_diloco.errors import ConfigError, InviteError
+from geo_diloco.errors import ConfigError, InviteError, RemoteProtocolError
 from geo_diloco.manifest import RunId
 from geo_diloco.node.folder.bases import BASES_FOLDER, bases_bytes, prune_bases
 from geo_diloco.node.folder.rundir import STANDBY_FOLDER, RunDir, disk_failures
+from geo_diloco.runtime.discovery.contacts import Contacts, read_contacts, write_contacts
 from geo_diloco.runtime.storage.disk import atomic_write
 from geo_diloco.runtime.wire.group import AWAITED_MAX, Announcement, GroupInvite
 from geo_diloco.runtime.wire.identity import Identity
@@ -122,6 +123,8 @@ class MemberFolder:
                 self._ongoing.unlink(missing_ok=True)
             else:
                 atomic_write(self._ongoing, run.model_dump_json().encode(), mode=0o600)
+        if run is not None and run.announcement.standbys and not run.has_seen_end:
+            _add_contacts(run.announcement)
 
     def kept_runs(self) -> dict[str, bool]:
         """Return the runs of which a standby's state is here, and whether each is complete."""
@@ -177,6 +180,14 @@ class MemberFolder:
         if max_disk and needed > max_disk:  # the run will be skipped
             needed = 0
         prune_bases(self.root, limit - max(stored, needed), bases)
+
+
+def _add_contacts(announcement: Announcement) -> None:
+    """Tell this machine's running learners of the standbys. A founder that hands over may leave before they ask it."""
+    path = RunDir(default_root(RunId(announcement.run))).contacts
+    with suppress(OSError, RemoteProtocolError):
+        path.parent.mkdir(parents=True, exist_ok=True)
+        write_contacts(path, Contacts(tuple(announcement.standbys)).before(read_contacts(path)))
 
 
 def _run_of(folder: Path) -> str:

@@ -28,6 +28,8 @@ class MemberStandby:
         self._process: PeerProcess | None = None
         self._failures = 0
         self._was_complete = False
+        self.waiting_result = ""
+        """The run whose model the user was told of."""
         self.completed_at = 0.0
         """When the process completed its run, on the monotonic clock."""
 
@@ -48,8 +50,8 @@ class MemberStandby:
             return StandbyState.FAILED
         if process is None or not process.run:
             return StandbyState.NONE
-        if not process.is_ready:
-            return StandbyState.STARTING
+        if not process.is_ready or process.is_leaving:
+            return StandbyState.CHANGING
         return StandbyState.COMPLETE if self._was_complete else StandbyState.RUNNING
 
     def can_serve(self, announced: Announcement) -> bool:
@@ -107,4 +109,5 @@ class MemberStandby:
             remark = "trying again" if self._failures < ATTEMPTS else "this machine can't take over this run"
             self._say(f"the standby has stopped: {outcome.failure or 'it was told to leave'}; {remark}")
         elif outcome.is_finished and self._membership.is_awaited(process.run):
+            self.waiting_result = process.run
             self._say(f"the model waits here for its owner, for up to {KEPT_DAYS} days")

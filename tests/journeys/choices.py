@@ -184,6 +184,7 @@ UNPAIRED = [
     Output("gguf", lambda run: run.root / run.syncer, to_gguf=True),
     Network("thinnest", join_flags=("--max-up", "64kbit")),
     Network("finetune", is_group=True, uses_finetune=True),
+    Network("internet", is_group=True, uses_finetune=True),
     Fleet("2", 2, epochs=3),
     Fleet("8", 8, epochs=6),
     Training("defaults", 0.0015, has_defaults=True, init_flags=("--lora",)),
@@ -225,7 +226,7 @@ POPULAR = [
 FINETUNED = [
     "founder_killed-qwen3_base_fp16-frugal-lora-csv-finetune-syncer_folder-1",
     "calm-llama_bf16-default-continued-text-finetune-syncer_folder-1",
-    "takeover-gpt2_fp32-default-full-described-finetune-syncer_folder-3",
+    "takeover-gpt2_fp32-default-full-described-internet-syncer_folder-3",
     "founder_asleep-gemma3_base-default-lora-messages-finetune-syncer_folder-2",
     "calm-llama_wide-default-defaults-messages-finetune-syncer_folder-8",
 ]

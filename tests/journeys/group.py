@@ -6,8 +6,11 @@ import signal
 from collections import Counter
 from contextlib import nullcontext, suppress
 
+import pytest
+
+from benchmarks.support.internet import DATA_CENTRE, Internet, Site, why_no_internet
 from geo_diloco.errors import DirectoryError, RunDirError
-from geo_diloco.node import fetch_status, folder_status
+from geo_diloco.node import folder_status
 from tests.journeys import command, task
 from tests.journeys.run import HELD_AT, MIDWAY, PACE_MS, Refused, Run
 from tests.support.forks import FORK_CHILDREN, REPOSITORY
@@ -173,18 +176,17 @@ class GroupRun(Run):
         self.wait(lambda: self.status_now()["commits"], "a commit")
 
     def wait_syncer(self, is_owner):
-        """Wait until the owner's machine or another serves the run."""
+        """Wait until the owner's machine serves the run, or else the trusted member."""
+        trusted = self.member_names[0]
+        standbys = self.state_of(trusted).glob("memberships/*/*/standby")
+        folder = self.folder if is_owner else next(standbys)
 
         def check():
-            with suppress(DirectoryError, RunDirError), self._inside(self.member_names[-1]):
-                status = fetch_status(self.folder / "invite.txt", self._standby_addresses())
+            with suppress(DirectoryError, RunDirError), self._inside(self.owner if is_owner else trusted):
+                status = folder_status(folder)
                 return status["role"] == "syncer" and status["is_founder"] == is_owner and status
 
         return self.wait(check, "another syncer")
-
-    def _standby_addresses(self):
-        record = json.loads((self.state_of(self.owner) / "groups/lab/group.json").read_text())
-        return [each["standby_address"] for each in record["members"].values() if each["standby_address"]]
 
     def lose_owner(self):
         """Kill the owner's command. Without a third machine for an election, close its terminal instead."""
@@ -264,3 +266,21 @@ class FinetuneRun(GroupRun):
         (pointer,) = [each for each in self.state_of(self.owner).glob("finetunes/*") if not each.suffix]
         self.folder = self.root / pointer.read_text()
         self.budget = json.loads((self.folder / "manifest.json").read_text())["stop"]["tokens"]
+
+
+class InternetRun(FinetuneRun):
+    """Each machine is behind a router, with round trips of 150 ms to the relay, packet loss and a home's uplink."""
+
+    def __init__(self, root, journey, start):
+        if why := why_no_internet():
+            pytest.skip(why)
+        super().__init__(root, journey, start, lambda name: self._network.inside(self._hosts.get(name, 1)))
+        self._hosts = {name: host for host, name in enumerate(["relay", *self.learners])}
+        self._network = Internet(DATA_CENTRE, *[Site(nat=True)] * len(self.learners))
+
+    def close(self):
+        super().close()
+        self._network.close()
+
+    def relay_command(self):
+        return "relay", self._network.address(0)

@@ -4,7 +4,7 @@ import pytest
 
 from tests.journeys import cases, checks, models, task
 from tests.journeys.choices import FINETUNED, POPULAR, Journey
-from tests.journeys.group import FinetuneRun, GroupRun
+from tests.journeys.group import FinetuneRun, GroupRun, InternetRun
 from tests.journeys.run import Refused, Run, earlier_adapter
 
 
@@ -16,8 +16,7 @@ def starting_point(journey):
 
 
 def run_of(journey, root):
-    network = journey.network
-    kind = FinetuneRun if network.uses_finetune else GroupRun if network.is_group else Run
+    kind = {"group": GroupRun, "finetune": FinetuneRun, "internet": InternetRun}.get(journey.network.name, Run)
     return kind(root, journey, starting_point(journey))
 
 

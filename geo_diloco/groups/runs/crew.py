@@ -10,7 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from geo_diloco.config import PeerConfig
-from geo_diloco.errors import ConfigError, SlowError
+from geo_diloco.errors import ConfigError, DirectoryError, SlowError
 from geo_diloco.groups.folder import GroupRecord, MemberRecord, MemberSighting
 from geo_diloco.groups.host import GroupHost
 from geo_diloco.groups.member import member_name
@@ -104,7 +104,9 @@ class GroupCrew:
         self._credited_at = time.monotonic()
         self.is_shared = self.run in host.folder.read().awaited
         """Whether a member has stood by for the run since the owner last had all of it."""
-        revoke_lost_rights(run_dir, host.folder.read())
+        self._has_stale_rights = True
+        """Whether the run may still honour an invite whose member has lost that right."""
+        self._is_unconfirmed = False
         bases = {asset.digest: asset.size for asset in base_assets(manifest)[:BASES_MAX]}
         stage = GroupStage.FINISHED if self.has_result else GroupStage.GATHERING
         host.announce(stage=stage, run=self.run, title=title, bases=bases)
@@ -133,8 +135,9 @@ class GroupCrew:
         """`status` is the syncer's, if there is one."""
         before = _rights(self.members)
         self.members = self._host.members()
-        if before - _rights(self.members):
-            revoke_lost_rights(self._run_dir, self._host.folder.read())
+        self._has_stale_rights |= bool(before - _rights(self.members))
+        if self._has_stale_rights and status.role == "syncer":
+            self._revoke()
         notice = self._host.notice
         online = [key for key, (_, seen) in self.members.items() if seen.is_online]
         trusted = [key for key in online if self.members[key][0].is_trusted]
@@ -176,6 +179,19 @@ class GroupCrew:
 
     def member_of(self, peer: str) -> tuple[MemberRecord, MemberSighting] | None:
         return next((each for each in self.members.values() if peer in each[0].peers), None)
+
+    def _revoke(self) -> None:
+        from geo_diloco.tools.admin.access.invites import access
+
+        try:
+            revoke_lost_rights(self._run_dir, self._host.folder.read())
+            if self._is_unconfirmed:
+                access(self._run_dir, publish=True)
+        except DirectoryError:  # the syncer has just failed, and the next one must be told
+            self._is_unconfirmed = True
+        else:
+            self._has_stale_rights = False
+            self._is_unconfirmed = False
 
     def _invites(self, role: AccessRole, issued: Mapping[str, str], keys: list[str]) -> dict[str, str]:
         from geo_diloco.tools.admin.access.invites import create_invite

@@ -6,7 +6,7 @@ import sys
 import time
 from collections.abc import Callable
 from contextlib import ExitStack, closing, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self
 
@@ -33,6 +33,8 @@ GATHER_S = 60.0
 """How long the first machine that is ready waits for those that are still loading."""
 HAND_IN_S = 15.0
 """How long an interrupted run waits for the members' last work, and then again for their standbys."""
+LEASE_S = 12.0
+"""Of a group's new run, in place of the default. Through a relay, the election after it takes twice as long."""
 FAREWELL_S = 2.0
 POLL_S = 0.25
 RESUME = "run the same command to resume"
@@ -104,6 +106,8 @@ class ServedRun:
             from geo_diloco.node.api.founder import Founder
 
         show(RunProgress(phase="loading the model"))
+        if self._host is not None and isinstance(source, RunManifest):
+            source = _for_group(source)
         with ExitStack() as stack:
             founder = stack.enter_context(Founder(source, self._founder_config(), quiet=False))
             self._open(founder, title, stack)
@@ -199,7 +203,7 @@ class ServedRun:
         status = self._look(founder)
         if self._crew is not None and self._crew.has_result:
             self._announce(GroupStage.FINISHED)
-            return RunProgress(phase="collecting the model", machines=self._crew.progress(status))
+            return RunProgress(phase="collecting the finished model", machines=self._crew.progress(status))
         states = self._crew.states() if self._crew else []
         if self._own is not None:
             states.append(self._follow_own(self._own, founder, status, has_help=not _AT_WORK.isdisjoint(states)))
@@ -249,10 +253,10 @@ class ServedRun:
         check_has_model(own)
         if self._crew is not None and self._succession is not None:
             self._look(founder)
-            while self._succession.is_report_coming(own):
+            while (final := self._succession.final_status(own)) is None:
                 show(training_progress(own, self._machines(self._look(founder))))
                 time.sleep(POLL_S)
-            syncers = self._succession.syncers_status(own, is_fresh=True) or own
+            syncers = final
             self._crew.credit(syncers)
         show(training_progress(syncers, self._machines(syncers)))
         if self._own is not None:
@@ -320,6 +324,13 @@ class ServedRun:
         if self._host.notice.stage != GroupStage.FINISHED:
             self._host.announce(stage=GroupStage.CLOSED)
         self._host.wait_members(lambda seen: True, FAREWELL_S, anew=True)
+
+
+def _for_group(manifest: RunManifest) -> RunManifest:
+    election = manifest.election
+    if election.lease_seconds == RunManifest().election.lease_seconds:
+        election = replace(election, lease_seconds=LEASE_S)
+    return replace(manifest, admission="token", election=election)
 
 
 def _check_can_detach(group: GroupFolder | None) -> None:

@@ -36,6 +36,7 @@ if TYPE_CHECKING:
 
 ASK_EVERY_S = 2.0
 ANSWER_S = 8.0
+REPORT_ATTEMPTS = 8
 RECLAIM_S = 45.0
 """The shortest wait for a trusted member that is gone. Its restart takes less."""
 SETTLE_S = 10.0
@@ -66,6 +67,7 @@ class Succession:
         self._said: dict[str, str] = {}
         self._outlook: _Outlook | None = None
         self._outlook_since = 0.0
+        self._report_attempts = 0
 
     def close(self) -> None:
         try:
@@ -108,7 +110,7 @@ class Succession:
             self._tell("outlook", outlook.text)
 
     def _outlook_of(self, status: RunStatus) -> _Outlook | None:
-        """Return None while a standby is on its way."""
+        """Return None if there is nothing new to say yet."""
         crew = self._crew
         waits = "the run would wait for this machine"
         obstacles = {member.name: crew.why_no_standby(member, seen) for member, seen in crew.trusted()}
@@ -121,11 +123,12 @@ class Succession:
             reasons = ", and ".join(f"{name} {why}" for name, why in obstacles.items())
             return _Outlook(f"{waits}, because {reasons}", may_pass="outlook" in self._said)
         name = self.successor(status)
+        names = " or ".join(each for each, why in obstacles.items() if not why)
         if name is None or status.election is None:
-            return None
+            is_first = "outlook" not in self._said
+            return _Outlook(f"{waits} until {names} has a copy of it") if is_first else None
         others = [each for each in status.election.electors if each.here and each.peer != self._founder.info.peer]
         if len(others) >= majority(len(status.election.roster)):
-            names = " or ".join(each for each, why in obstacles.items() if not why)
             return _Outlook(f"the run would survive this machine: {names} can take over")
         if MemberState.LOADING in crew.states() or status.election.roster_plan_code not in _TOO_FEW_MACHINES:
             return None
@@ -172,15 +175,20 @@ class Succession:
 
     # ---- the end
 
-    def is_report_coming(self, own: RunStatus) -> bool:
-        """Return whether the member that has finished the run is still measuring it, or starting to serve it."""
+    def final_status(self, own: RunStatus) -> RunStatus | None:
+        """Return the status with the report, or this machine's if nobody has one. None means to ask again."""
         syncer = _last_syncer(own)
         holder = self._crew.member_of(syncer.peer) if syncer else None
-        if holder is None:
-            return False
-        member, seen = holder
-        can_serve = member.is_trusted and self._crew.run in seen.kept and not self._crew.why_no_standby(member, seen)
-        return can_serve and seen.standby != StandbyState.COMPLETE
+        if holder is None or not self._can_serve(*holder):
+            return self.syncers_status(own, is_fresh=True) or own
+        if holder[1].standby != StandbyState.COMPLETE:
+            return None
+        self._report_attempts += 1
+        status = self.syncers_status(own, is_fresh=True)
+        return status or (own if self._report_attempts >= REPORT_ATTEMPTS else None)
+
+    def _can_serve(self, member: MemberRecord, seen: MemberSighting) -> bool:
+        return member.is_trusted and self._crew.run in seen.kept and not self._crew.why_no_standby(member, seen)
 
 
 def patience(crew: GroupCrew, behind_s: float) -> float:

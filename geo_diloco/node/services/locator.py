@@ -99,6 +99,7 @@ class PeerLocator:
                 if self._directory.can_find:  # otherwise `keep_records_current` rejoins it, without delaying a failover
                     await self._refresh()
                 elif isinstance(self._directory, HttpDirectory):  # only a former syncer can name the new one
+                    await self._book.read()  # or another process on this machine
                     await self.contact_updater().refresh()
         except TimeoutError:
             self._ctx.log.note("directory", f"no answer within {LOOKUP_TIMEOUT_S:.0f} s", level="debug")

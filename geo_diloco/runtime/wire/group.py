@@ -73,7 +73,7 @@ class StandbyState(StrEnum):
 
     UNABLE = "unable"  # its release or its system has no standbys for groups
     NONE = "none"
-    STARTING = "starting"
+    CHANGING = "changing"  # it is starting or leaving
     RUNNING = "running"
     COMPLETE = "complete"  # it serves a finished run, with its report
     FAILED = "failed"

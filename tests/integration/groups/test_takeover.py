@@ -48,7 +48,7 @@ def test_the_owner_returns_stops_everybody_and_outlasts_the_trusted_member(tmp_p
         run.wait_said(run.owner, f"run `geo-diloco group trust lab {trusted} --revoke`")
         run.trust(trusted, "--revoke")
         run.wait_syncer(is_owner=True)
-        assert run.status_now()["access"]["revoked"]
+        run.wait(lambda: run.status_now()["access"]["revoked"], "the standby's invite to be revoked")
         run.finish(2)
 
         assert checks.Export(tmp_path / "model").facts["final"]
@@ -77,6 +77,7 @@ def test_a_site_of_two_nodes_takes_over_a_pretraining_run_and_its_extension(tmp_
         assert run.members()[site]["state"] == "training"
         run.allow(math.inf)
         run.wait_said(site, "finished, with")
+        run.wait(lambda: run.members()[site]["holds_model"], "the site to hold the model")
         assert "The run is finished" in run.command("start", "run.toml", "--group", "lab")
         run.wait(lambda: not run.run_folders(site), "the run's files to be deleted")
 
@@ -89,4 +90,6 @@ def test_a_site_of_two_nodes_takes_over_a_pretraining_run_and_its_extension(tmp_
         assert facts["final"]
         assert facts["heldout_loss"] < first["heldout"][-1][1] < first["heldout"][0][1]
         assert run.members()[site]["device"] == "2 x cpu"
+        run.stop_member(site)
+        assert run.ended("node") == 0
         checks.no_traceback(run)

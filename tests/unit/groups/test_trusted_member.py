@@ -5,11 +5,14 @@ import time
 
 import pytest
 
+from geo_diloco.config import default_root
 from geo_diloco.errors import GeoDilocoError
 from geo_diloco.groups import member as member_module
 from geo_diloco.groups.membership import KEPT_DAYS
 from geo_diloco.groups.process import LearnerOutcome
 from geo_diloco.groups.standby import ATTEMPTS
+from geo_diloco.node.folder.rundir import RunDir
+from geo_diloco.runtime.discovery.contacts import read_contacts
 from geo_diloco.runtime.wire.group import GroupStage, MemberState, StandbyState
 from geo_diloco.runtime.wire.status import RunStatus
 from tests.support.scripted_member import Bench, run_id
@@ -24,6 +27,7 @@ TRUSTED = SHARED | {"is_trusted": True, "standby_invite": "gd1-standby", "relay"
 @pytest.fixture
 def start(tmp_path, monkeypatch):
     """Start the member, or start it again on the same folder."""
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
     monkeypatch.setattr(member_module, "DISK_EVERY_S", 0)
     return lambda **settings: Bench(tmp_path, monkeypatch, **settings)
 
@@ -115,6 +119,13 @@ def test_trust_can_be_taken_back(start, lose_owner, run):
     assert standby_of(bench) == StandbyState.NONE
 
 
+def test_a_learner_that_already_trains_is_told_of_a_new_standby(start):
+    bench = start()
+    bench.tell(GroupStage.TRAINING, invite="gd1-learner")
+    bench.tell(GroupStage.TRAINING, **SHARED)
+    assert list(read_contacts(RunDir(default_root(RUN)).contacts).addresses) == SHARED["standbys"]
+
+
 def test_a_member_that_restarts_without_the_owner_trains_once_a_standby_serves(start):
     start().tell(GroupStage.GATHERING, **SHARED)
     bench = start()
@@ -159,6 +170,15 @@ def test_a_result_outlasts_a_restart_and_another_run_until_it_is_collected(start
     bench.tell(GroupStage.FINISHED, **TRUSTED | {"ongoing": "", "awaited": []})
     assert not bench.member.is_busy
     assert not bench.runs()
+
+
+def test_a_standby_stays_for_an_owner_that_has_not_invited_it_again_yet(start):
+    bench = start()
+    bench.tell(GroupStage.TRAINING, **TRUSTED)
+    bench.standbys[-1].is_complete = True
+    bench.tell(GroupStage.FINISHED, **TRUSTED | {"standby_invite": ""})
+    assert standby_of(bench) == StandbyState.COMPLETE
+    assert len(bench.standbys) == 1
 
 
 @pytest.mark.parametrize("days", [KEPT_DAYS - 1, KEPT_DAYS + 1])
