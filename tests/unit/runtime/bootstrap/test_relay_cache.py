@@ -106,6 +106,21 @@ def test_a_wrong_piece_is_fetched_from_the_server(tmp_path):
     run_with_relay(scenario)
 
 
+def test_a_timeout_around_a_download_still_works_after_the_cache_fails(tmp_path):
+    async def scenario(site):
+        origin = await Origin.start(site, tmp_path)
+        await origin.download()
+        first, second, _ = sorted(held_pieces(site), key=lambda piece: -piece.size)
+        first.data, second.data = second.data, first.data
+        with pytest.raises(TimeoutError):
+            async with asyncio.timeout(None) as timeout:
+                await origin.download()
+                timeout.reschedule(0)
+                await asyncio.Event().wait()
+
+    run_with_relay(scenario)
+
+
 @pytest.mark.parametrize("room", [0, 3 * PIECE_BYTES // 2])
 def test_a_full_cache_stays_within_its_bound_and_loses_nothing(tmp_path, monkeypatch, room):
     monkeypatch.setattr(cache, "CACHE_BYTES", room)
