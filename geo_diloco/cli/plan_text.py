@@ -26,8 +26,8 @@ from geo_diloco.tuning.quality import FACTOR_MAX
 
 def init_lines(request: RunRequest, plan: RunPlan) -> list[str]:
     """Say what was chosen, and what each role needs."""
-    if request.script:
-        return _script_lines(plan)
+    if plan.script_manifest is not None:
+        return _script_lines(plan.script_manifest, plan.parameters)
     if plan.recipe is None:
         return _factory_lines(plan)
     recipe = plan.recipe
@@ -172,11 +172,10 @@ def _factory_lines(plan: RunPlan) -> list[str]:
     return [*lines, "if the model reads text, set data.tokenizer in the manifest, so that the export includes it"]
 
 
-def _script_lines(plan: RunPlan) -> list[str]:
-    manifest = plan.manifest()
-    megabytes = plan.parameters * typical_bits(manifest.codec_up.name, manifest.codec_up.density) / 8e6
+def _script_lines(manifest: RunManifest, parameters: int) -> list[str]:
+    megabytes = parameters * typical_bits(manifest.codec_up.name, manifest.codec_up.density) / 8e6
     return [
-        *_script_model_lines(manifest.model, plan.parameters),
+        *_script_model_lines(manifest.model, parameters),
         "your script sets the data, the objective, the batch size and the optimizer",
         *_goal_lines(manifest.script or ScriptSpec()),
         f"traffic: about {max(megabytes, 0.1):,.1f} MB each way per learner, at first every "

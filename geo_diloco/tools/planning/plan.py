@@ -37,6 +37,8 @@ class RunPlan:
     """The manifest as commented TOML."""
     parameters: int = 0
     """Of a script's or a factory's model."""
+    script_manifest: RunManifest | None = None
+    """A script's run with its model resolved. `text` only names the model."""
     measures_itself: bool = False
     """Whether a factory's model has held-out figures of its own."""
     recipe: Recipe | None = None
@@ -160,7 +162,7 @@ def _script_plan(request: RunRequest, note: Callable[[str], None]) -> RunPlan:
     from geo_diloco.training.planning.recipe import script_recipe
 
     manifest, parameters = script_recipe(asked, note)
-    return RunPlan(text=script_run_text(manifest), parameters=parameters)
+    return RunPlan(text=script_run_text(manifest), parameters=parameters, script_manifest=manifest)
 
 
 def _factory_plan(factory: str, learning_rate: float | None) -> RunPlan:
