@@ -6,6 +6,7 @@
 - A tiny base can be streamed, although any machine has room for it.
 - A tiny model's small steps can count as efficient, as those of a real model are.
 - The machines of a group have different host names, so each may have a seat among the electors.
+- SIGHUP reaches the command, even if the tests run under nohup.
 """
 
 import os
@@ -112,6 +113,7 @@ def _stream_base():
 def main():
     from geo_diloco.__main__ import main as run_command
 
+    signal.signal(signal.SIGHUP, signal.SIG_DFL)
     if sys.argv[1] == "join" and GROUP_VARIABLE not in os.environ:
         limit_training(Path(os.environ[STEPS_VARIABLE]))
     if sys.argv[1] in ("start", "extend"):
