@@ -33,7 +33,7 @@ def test_the_live_view_shows_each_learner_and_the_run() -> None:
     text = drawn(status())
     for fact in ("bbbbbbbb", "cccccccc", "120", "15k", "3.500", "training", "away"):
         assert fact in text, fact
-    for fact in ("seq 42", "commits 39", "3.250", "1.23M", "2.4 MB", "9.6 MB", "0.46", "25%"):
+    for fact in ("seq 42", "commits 39", "3.250", "1.23M", "2.40 MB", "9.60 MB", "0.46", "25%"):
         assert fact in text, fact
     assert not [word for word in ("term ", "quorum", "grace") if word in text]
     for fact in ("210 ms", "90 ms", "3 of 4", "all expected are here", "fragment 3: not due for 4 steps"):
@@ -63,7 +63,7 @@ def test_text_from_peers_is_not_markup() -> None:
 def test_the_plain_line_is_one_line_with_the_run_in_it() -> None:
     line = plain_line(moment(status()))
     assert "\n" not in line
-    for fact in ("33 s", "training", "learners 1/4", "seq 42", "held-out 3.250", "up 2.4 MB", "down 9.6 MB", "3/4"):
+    for fact in ("33 s", "training", "learners 1/4", "seq 42", "held-out 3.250", "up 2.40 MB", "down 9.60 MB", "3/4"):
         assert fact in line, fact
 
 
