@@ -1,26 +1,28 @@
-"""Choose the built-in learner's precision, micro-batch, activation checkpointing and base format for its device."""
+"""Fit a model to its device: the precision and the form of its base, and for training the size of each pass."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any
+from typing import Any, TypeVar
 
 import torch
 
 from geo_diloco.common.observability import compared_sizes, size_text
 from geo_diloco.config import PeerConfig
 from geo_diloco.errors import ConfigError, ResourceError
-from geo_diloco.manifest import RunManifest
+from geo_diloco.manifest import ModelSpec, RunManifest
 from geo_diloco.node.machine.hardware import pick_device, pick_dtype
 from geo_diloco.node.machine.memory import memory_remedy
 from geo_diloco.node.resources import estimates as resources
 from geo_diloco.node.resources.streaming import StreamCost, stream_cost
-from geo_diloco.node.resources.training_memory import ModelMemory, Workload
+from geo_diloco.node.resources.training_memory import ModelMemory, Workload, by_block, frozen_tensor_bytes
 from geo_diloco.numerics.fragments import Layout
 from geo_diloco.training.devices import free_memory, has_fused_attention, uses_main_memory
-from geo_diloco.training.models.frozen import has_quantizer
+from geo_diloco.training.models.base_weights import stored_precision
+from geo_diloco.training.models.builder import base_layout
+from geo_diloco.training.models.frozen import Placement, Streaming, has_quantizer
 
 USABLE_SHARE = 0.9
 """The fraction of free memory that a plan may use, if any fits. The rest is for fragmentation and kernel workspaces."""
@@ -70,6 +72,74 @@ class TrainingPlan:
         return text if self.stream is None else f"{text}; {self.stream}"
 
 
+@dataclass(frozen=True, kw_only=True)
+class GenerationPlan:
+    """How a finished model is loaded to answer."""
+
+    placement: Placement
+    is_compact: bool
+    """Whether its tensors go to the device one by one, as a learner's base does, and not through main memory whole."""
+    needed_bytes: int
+    free_bytes: int
+    streamed_bytes: int = 0
+
+    @property
+    def fits(self) -> bool:
+        return self.needed_bytes <= self.free_bytes
+
+    def __str__(self) -> str:
+        if self.streamed_bytes:
+            return f"the model does not fit, so each token reads its layers ({size_text(self.streamed_bytes)}) again"
+        return str(self.placement.dtype).removeprefix("torch.") + ", 4-bit weights" * self.placement.quantize
+
+
+_Plan = TypeVar("_Plan", TrainingPlan, GenerationPlan)
+
+
+def _first_that_fits(plans: Iterable[_Plan]) -> _Plan:
+    """Return the smallest if none fits. 4 bits change the result and streaming costs time, so those come last."""
+    tried = []
+    for plan in plans:
+        if plan.fits:
+            return plan
+        tried.append(plan)
+    return min(tried, key=lambda plan: plan.needed_bytes)
+
+
+def fit_generation(spec: ModelSpec, device: torch.device) -> GenerationPlan:
+    """Raises ResourceError if the model does not fit even when it is streamed."""
+    plan = _first_that_fits(_generation_plans(spec, device))
+    if plan.fits:
+        return plan
+    need, available = compared_sizes(plan.needed_bytes, max(0, plan.free_bytes))
+    raise ResourceError(
+        f"this model needs about {need} of memory on {device}, and {available} are available",
+        remedy="pass another --device, or use a larger machine",
+    )
+
+
+def _generation_plans(spec: ModelSpec, device: torch.device) -> Iterator[GenerationPlan]:
+    dtype = pick_dtype("auto", device, spec)
+    tensors = list(base_layout(spec).parameters.values())
+    main_memory = resources.available_memory()
+    free = (main_memory if uses_main_memory(device) else free_memory(device)) - RESERVE_BYTES
+    plan = partial(GenerationPlan, is_compact=True, free_bytes=round(USABLE_SHARE * free))
+    whole = sum(frozen_tensor_bytes(each, dtype.itemsize, quantized=False) for each in tensors)
+    size = partial(frozen_tensor_bytes, itemsize=min(dtype.itemsize, stored_precision(spec).itemsize))
+    blocks = by_block(tensors, partial(size, quantized=False))
+    if device.type == "cpu" or whole + blocks.total() <= main_memory:
+        yield plan(placement=Placement(device, dtype), needed_bytes=whole, is_compact=False)
+    yield plan(placement=Placement(device, dtype), needed_bytes=blocks.total())
+    if has_quantizer():
+        expanded = max((size(each, quantized=False) for each in tensors if not each.embedding), default=0)
+        needed = sum(size(each, quantized=True) for each in tensors) + expanded
+        yield plan(placement=Placement(device, dtype, quantize=True), needed_bytes=needed)
+    outside = blocks.pop("", 0) * (device.type != "cpu")
+    if blocks:
+        streamed = Placement(device, dtype, streaming=Streaming())
+        yield plan(placement=streamed, needed_bytes=outside + 2 * max(blocks.values()), streamed_bytes=blocks.total())
+
+
 def fit_learner(manifest: RunManifest, layout: Layout, config: PeerConfig) -> TrainingPlan:
     """Fill in the choices that `config` leaves open. Raises ResourceError if none fits, or ConfigError."""
     device = pick_device(config.device)
@@ -106,13 +176,8 @@ def choose_plan(
 ) -> TrainingPlan:
     """Return the fastest plan that fits `free_bytes`, or else the smallest. Settings that were given stay."""
     dtype, base = _base_workload(manifest, config, device)
-    plans = []
-    for form in _base_forms(manifest, config, base):
-        plan = _plan_of(manifest, layout, config, dtype, form, free_bytes)
-        if plan.fits:  # 4 bits change the result and streaming costs time, so a tight fit without them comes first
-            return plan
-        plans.append(plan)
-    return min(plans, key=lambda plan: plan.needed_bytes)
+    forms = _base_forms(manifest, config, base)
+    return _first_that_fits(_plan_of(manifest, layout, config, dtype, form, free_bytes) for form in forms)
 
 
 def _base_workload(manifest: RunManifest, config: PeerConfig, device: torch.device) -> tuple[str, Workload]:

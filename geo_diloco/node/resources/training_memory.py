@@ -158,9 +158,8 @@ class ModelMemory:
         return by_block(self._tensors, lambda each: self._tensor_bytes(each, work))
 
     def _tensor_bytes(self, tensor: TensorSpec, work: Workload) -> int:
-        if work.quantized and not tensor.embedding and is_quantizable(tensor.name, tensor.shape):
-            return int(QUANTIZED_BYTES * _size(tensor))
-        return _size(tensor) * (2 if work.is_half or (self._is_stored_in_half and not work.is_sharded) else 4)
+        is_half = work.is_half or (self._is_stored_in_half and not work.is_sharded)
+        return frozen_tensor_bytes(tensor, 2 if is_half else 4, quantized=work.quantized)
 
     def _unheld_table_bytes(self, work: Workload) -> int:
         """An accelerator holds only the output layer. A CPU holds none of the tables that it can use from the files."""
@@ -237,6 +236,13 @@ class ModelMemory:
         config = self._spec.config or {}
         config = text if isinstance(text := config.get("text_config"), dict) else config
         return next((value for key in keys if isinstance(value := config.get(key), int) and value > 0), 1)
+
+
+def frozen_tensor_bytes(tensor: TensorSpec, itemsize: int, *, quantized: bool) -> int:
+    """`itemsize` applies to the tensors that are not kept in 4 bits."""
+    if quantized and not tensor.embedding and is_quantizable(tensor.name, tensor.shape):
+        return int(QUANTIZED_BYTES * _size(tensor))
+    return itemsize * _size(tensor)
 
 
 def by_block(tensors: Iterable[TensorSpec], size: Callable[[TensorSpec], int]) -> Counter[str]:

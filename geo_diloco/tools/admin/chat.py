@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import math
 import os
 import re
 from contextlib import suppress
@@ -13,23 +12,20 @@ from typing import Any
 
 import torch
 
-from geo_diloco.common.observability import EventLog, compared_sizes, size_text
-from geo_diloco.errors import ConfigError, ModelError, ResourceError, RunDirError
+from geo_diloco.common.observability import EventLog
+from geo_diloco.errors import ConfigError, ModelError, RunDirError
 from geo_diloco.manifest import ModelSpec, RunManifest
 from geo_diloco.node.folder.rundir import RunDir, read_manifest
-from geo_diloco.node.machine.hardware import pick_device, pick_dtype
-from geo_diloco.node.machine.memory import available_memory
-from geo_diloco.node.resources.fitting import RESERVE_BYTES, USABLE_SHARE
-from geo_diloco.node.resources.training_memory import by_block
+from geo_diloco.node.machine.hardware import likely_device
+from geo_diloco.node.resources.fitting import fit_generation
 from geo_diloco.node.startup.consent import is_trusted
 from geo_diloco.tools.admin.export import export, weights_of
 from geo_diloco.tools.admin.runs import find_run
-from geo_diloco.training.devices import free_memory, uses_main_memory
 from geo_diloco.training.models.base_files import write_tokenizer_files
 from geo_diloco.training.models.base_weights import is_large_base, stored_precision
-from geo_diloco.training.models.builder import base_layout, build_model
+from geo_diloco.training.models.builder import build_model
 from geo_diloco.training.models.conversation import ChatModel, fit_embeddings, load_placed, with_adapter
-from geo_diloco.training.models.frozen import QUANTIZED_BYTES, Placement, Streaming, has_quantizer
+from geo_diloco.training.models.frozen import Placement
 from geo_diloco.training.models.hub import is_hub_name, with_config
 from geo_diloco.training.models.tokenizer_files import has_tokenizer, open_tokenizer
 
@@ -40,7 +36,7 @@ class ChatOpener:
     """Loads models onto one device. `scratch` is an empty folder that must outlive them."""
 
     def __init__(self, device: str, scratch: Path, log: EventLog) -> None:
-        self._device = pick_device(device)
+        self._device = likely_device(device)
         self._scratch = scratch
         self._log = log
 
@@ -111,33 +107,9 @@ class ChatOpener:
         return load_placed(spec, placement, is_compact=is_compact)
 
     def _fit(self, spec: ModelSpec) -> tuple[Placement, bool]:
-        """Choose as `join` does. Also return whether the weights must stay smaller than the dtype of computation."""
-        device = self._device
-        dtype = pick_dtype("auto", device, spec)
-        parameters = sum(base_layout(spec).num_elements)
-        free = (available_memory() if uses_main_memory(device) else free_memory(device)) - RESERVE_BYTES
-        sizes: list[float] = [dtype.itemsize, min(dtype.itemsize, stored_precision(spec).itemsize)]
-        sizes += [2 * QUANTIZED_BYTES] * has_quantizer()  # embeddings and the output layer stay in 16 bits
-        for choice, size in enumerate(sizes):
-            if size * parameters <= USABLE_SHARE * free:
-                self._log.note(
-                    "fit", f"on {device}: {str(dtype).removeprefix('torch.')}{', 4-bit weights' * (choice == 2)}"
-                )
-                return Placement(device, dtype, quantize=choice == 2), choice > 0
-        blocks = by_block(base_layout(spec).parameters.values(), lambda each: round(sizes[1] * math.prod(each.shape)))
-        outside = blocks.pop("", 0) * (device.type != "cpu")
-        needed = outside + 2 * max(blocks.values(), default=0)
-        if blocks and needed <= USABLE_SHARE * free:
-            layers = size_text(sum(blocks.values()))
-            self._log.note(
-                "fit", f"on {device}: the model does not fit, so each token reads its layers ({layers}) again"
-            )
-            return Placement(device, dtype, streaming=Streaming()), True
-        need, available = compared_sizes(round(needed / USABLE_SHARE), max(0, free))
-        raise ResourceError(
-            f"this model needs about {need} of memory on {device}, and {available} are available",
-            remedy="pass another --device, or use a larger machine",
-        )
+        plan = fit_generation(spec, self._device)
+        self._log.note("fit", f"on {self._device}: {plan}")
+        return plan.placement, plan.is_compact
 
 
 def _with_and_without_adapter(model: Any, tokenizer: Any) -> dict[str, ChatModel]:

@@ -11,6 +11,8 @@ from transformers import AutoModelForCausalLM
 
 from geo_diloco.errors import ModelError, ResourceError
 from geo_diloco.manifest import LoraSpec, ModelSpec, RunManifest
+from geo_diloco.node.resources import estimates
+from geo_diloco.node.resources.fitting import RESERVE_BYTES
 from geo_diloco.numerics.fragments import named_trainable
 from geo_diloco.tools.admin import chat
 from geo_diloco.training.lifecycle.memory import is_placeholder
@@ -237,10 +239,10 @@ def test_chat_streams_a_model_that_does_not_fit(tmp_path, monkeypatch):
         return tokens.tolist(), is_streamed(model.model)
 
     expected, was_streamed = answer()
-    monkeypatch.setattr(chat, "available_memory", lambda: chat.RESERVE_BYTES + 120_000)
+    monkeypatch.setattr(estimates, "available_memory", lambda: RESERVE_BYTES + 120_000)
     assert not was_streamed
     assert answer() == (expected, True)
     assert "each token reads its layers" in log.note.call_args.args[1]
-    monkeypatch.setattr(chat, "available_memory", lambda: chat.RESERVE_BYTES)
+    monkeypatch.setattr(estimates, "available_memory", lambda: RESERVE_BYTES)
     with pytest.raises(ResourceError, match="needs about"):
         answer()
