@@ -1,9 +1,11 @@
-"""Lose the owner of a group's fine-tune for the rest of its run, and score the model that it collects. Needs root.
+"""Lose the owner of a group's fine-tune and score the model that it gets in the end. Needs root.
 
-    python -m benchmarks.fleet.takeover DATA calm killed asleep cut
+    python -m benchmarks.fleet.takeover DATA calm killed asleep cut midway closing
 
 The job is `topics` of `benchmarks.fleet.run`, with the same DATA. The owner and three members, of which one is trusted,
-are each behind NAT, with round trips of 150 ms to the relay, 0.5% loss, and 20 Mbit/s up.
+are each behind NAT, with round trips of 150 ms to the relay, 0.5% loss, and 20 Mbit/s up. The owner stays away for
+the rest of the run, except in `midway` and `closing`, where it sleeps until the new syncer has merged, or until the
+closing rounds have begun.
 """
 
 from __future__ import annotations
@@ -21,10 +23,24 @@ from benchmarks.fleet.peer import PRELOADED, Device
 from benchmarks.fleet.run import FORKS, MISHAP_AT, OWNER, Arm, Peers, family, gather_group
 from benchmarks.support.internet import DATA_CENTRE, Internet, Site
 from geo_diloco.node.folder.rundir import RunDir, read_manifest
+from geo_diloco.protocol.messages import Commit
+from geo_diloco.runtime.storage.chain import read_entries
 
 JOB = JOBS["topics"]
 MACHINES = 4
-MISHAPS = ("calm", "killed", "asleep", "cut")
+SLEEPS = ("asleep", "midway", "closing")
+MISHAPS = ("calm", "killed", "cut", *SLEEPS)
+
+
+def may_return(mishap: str, peers: Peers, home: Path) -> bool:
+    """Read what a member that is not trusted has heard."""
+    folders = [RunDir(each) for each in home.glob("member2/geo_diloco/memberships/*/group-run-*")]
+    if mishap == "midway":
+        entries = [entry for each in folders for entry in read_entries(each.chain)]
+        return any(isinstance(each, Commit) and each.header.term > entries[0].header.term for each in entries)
+    if mishap == "closing":
+        return any(b'"is_closing":true' in each.tape.read_bytes() for each in folders)
+    return "finished, with" in peers.text_of("member2.log")
 
 
 def measure(mishap: str, seed: int, root: Path, unseen: list[Row]) -> dict[str, Any]:
@@ -52,13 +68,15 @@ def measure(mishap: str, seed: int, root: Path, unseen: list[Row]) -> dict[str, 
             peers.kill(owner)
         elif mishap != "calm":
             network.cut([OWNER], [host for site in network.sites for host in site if host != OWNER])
-        for each in lost if mishap == "asleep" else ():
+        sleeping = lost if mishap in SLEEPS else []
+        for each in sleeping:
             each.suspend()
-        peers.wait_until(lambda: "finished, with" in peers.text_of("member2.log"))
-        seconds = time.monotonic() - began_at
-        for each in lost if mishap == "asleep" else ():
+        peers.wait_until(lambda: may_return(mishap, peers, home))
+        for each in sleeping:
             each.resume()
         network.heal()
+        peers.wait_until(lambda: "finished, with" in peers.text_of("member2.log"))
+        seconds = time.monotonic() - began_at
         if mishap == "killed":
             owner = peers.start(OWNER, "owner", *words, device=Device(home, "owner"))
         peers.wait_until(lambda: owner.exitcode == 0)
