@@ -62,10 +62,14 @@ def runs(as_json: Annotated[bool, typer.Option("--json", help="Print a JSON list
 
     Other commands take a run's name, or the first characters of its id, in place of a folder.
     """
+    from geo_diloco.groups.folder import ongoing_runs
     from geo_diloco.tools.admin.results import run_results
     from geo_diloco.tools.admin.runs import local_runs
 
     found = [each.summary() | run_results(each) for each in local_runs()]
+    ongoing = ongoing_runs()
+    for each in found:
+        each["handed_over"] = each["state"] == "stopped" and each["run"] in ongoing
     if as_json:
         answer(json.dumps(found))
     else:
@@ -79,7 +83,8 @@ def _table(found: list[dict[str, Any]]) -> str:
     sets = list(dict.fromkeys(each["heldout_rows"] for each in found if each["heldout_rows"]))
     rows = [("ID", "NAME", "ROLE", "STATE", "PROGRESS", "SIZE", "DATE", "DATA", "SETTINGS", "RESULT")]
     for each in found:
-        facts = each["run"][:8], printable(each["name"])[:60], ", ".join(each["roles"]), each["state"]
+        state = "handed over" if each["handed_over"] else each["state"]
+        facts = each["run"][:8], printable(each["name"])[:60], ", ".join(each["roles"]), state
         date = time.strftime("%Y-%m-%d", time.localtime(each["created_at"]))
         data = printable(", ".join(each["data"]))[:40]
         amounts = f"{each['progress']:.0%}", size_text(each["bytes"])

@@ -111,6 +111,8 @@ class MemberSighting(BaseModel):
     standby: str = StandbyState.UNABLE
     has_address: bool = False
     kept: dict[str, bool] = {}
+    needs_owner: bool = False
+    """Whether its release can neither vote nor follow another syncer."""
 
     def stands_by(self, run: str) -> bool:
         states = (StandbyState.CHANGING, StandbyState.RUNNING, StandbyState.COMPLETE)
@@ -242,6 +244,15 @@ class GroupFolder:
 
     def _write(self, record: GroupRecord) -> None:
         atomic_write(self._record, record.model_dump_json(indent=1).encode(), mode=0o600)
+
+
+def ongoing_runs() -> set[str]:
+    """Return the runs that the members of this machine's groups go on with while their owner is away."""
+    runs = set()
+    for path in state_root().glob("groups/*/group.json"):
+        with suppress(ConfigError, RunDirError):
+            runs.add(GroupFolder(path.parent.name).read().ongoing)
+    return runs - {""}
 
 
 def _new_secret() -> str:

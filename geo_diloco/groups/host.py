@@ -136,7 +136,8 @@ class GroupHost:
             self._told.pop(key, None)
             return Announcement(**reply, stage=GroupStage.REFUSED)
         reported = check_in.model_dump(include=set(MemberSighting.model_fields))
-        self._sightings[key] = MemberSighting(**reported, at=time.time())
+        needs_owner = "standby" not in check_in.model_fields_set
+        self._sightings[key] = MemberSighting(**reported, at=time.time(), needs_owner=needs_owner)
         if time.monotonic() - self._saved_at >= SAVE_S:
             self._save()
         notice = self.notice

@@ -213,6 +213,8 @@ class ServedRun:
         else:
             self._announce(GroupStage.TRAINING if self._may_begin else GroupStage.GATHERING)
         machines = self._machines(status)
+        if self._crew is not None and self._crew.is_shared and status.role != "syncer" and not status.finished:
+            return RunProgress(phase="looking for the run's syncer", machines=machines)  # own figures may be stale
         if not (self._may_begin or status.finished):
             phase = "waiting for a machine" if _AT_WORK.isdisjoint(states) else "loading the model"
             return RunProgress(phase=phase, share=status.progress, machines=machines)

@@ -108,6 +108,9 @@ class Succession:
         has_settled = time.monotonic() - self._outlook_since >= SETTLE_S
         if outlook is not None and (has_settled or not outlook.may_pass):
             self._tell("outlook", outlook.text)
+        outdated = [member.name for member, seen in self._crew.members.values() if seen.needs_owner]
+        if outdated and self._crew.trusted():
+            self._tell("outdated", f"to vote and to go on without this machine, {' and '.join(outdated)} must upgrade")
 
     def _outlook_of(self, status: RunStatus) -> _Outlook | None:
         """Return None if there is nothing new to say yet."""

@@ -273,7 +273,7 @@ class Reconnector:
             text = "lost the syncer, searching for it" if dial.has_served else "found no syncer here, trying others"
             text = "this peer is the syncer now" if self._is_syncer() else f"{text}: {reason}"
             is_expected = self._is_finished() or self._is_syncer() or (dial.task.cancelled() and not dial.has_served)
-            level: Level = "debug" if is_expected else "warning"
+            level: Level = "debug" if is_expected else "warning" if dial.has_served else "info"
             self._log.note(f"link {address}", text, level=level)
             self._log.forget("syncer")
         return dial.is_up and self._driver.now() - dial.began > LASTED_S * 1000
