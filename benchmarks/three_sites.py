@@ -130,12 +130,14 @@ def gather(group: Group) -> None:
     group.wait_text(group.start(SITES["a"], "owner-trust", "group", "trust", "lab", "b", "c"), "may now take over")
 
 
-def bring_fault(group: Group, fault: str) -> float:
+def bring_fault(group: Group, fault: str, owner: Child) -> float:
     """Return the seconds until merging has resumed."""
     site, term = group.wait(group.healthy_syncer)
     own = [SITES[site]]
     others = [host for host in (RELAY, *SITES.values()) if host not in own]
-    if fault == "syncer killed":
+    if fault == "syncer killed" and site == "a":
+        owner.process.kill()
+    elif fault == "syncer killed":
         folder = group.servers()[site]
         psutil.Process(send_request(Path((folder / "lock").read_text()), "state").pid).kill()
     elif fault == "inbound cut":
@@ -146,6 +148,7 @@ def bring_fault(group: Group, fault: str) -> float:
     group.wait(lambda: group.has_merged_after(term, site))
     seconds = time.monotonic() - began_at
     group.network.heal()
+    print(f"{fault} at site {site}: {seconds:.1f} s", file=sys.stderr)
     return round(seconds, 1)
 
 
@@ -159,7 +162,7 @@ def measure(root: Path, faults: tuple[str, ...]) -> dict[str, Any]:
         group = Group(root, network, stack.enter_context(Children(root)))
         gather(group)
         owner = group.start(SITES["a"], "owner", *words)
-        resumed_s = {fault: bring_fault(group, fault) for fault in faults}
+        resumed_s = {fault: bring_fault(group, fault, owner) for fault in faults}
         if owner.status is not None:  # it was the syncer that was killed
             owner = group.start(SITES["a"], "owner-again", *words)
         group.wait(lambda: (group.statuses(), time.sleep(1), owner.status is not None)[-1])
