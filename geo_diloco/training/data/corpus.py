@@ -19,7 +19,7 @@ from geo_diloco.training.chat.template import install_template, read_templates
 from geo_diloco.training.data.index import FileList
 from geo_diloco.training.data.sources import Corpus, DataFile, Location, discover, is_remote
 from geo_diloco.training.data.sources.advice import DataAdvice
-from geo_diloco.training.data.sources.formats import Released
+from geo_diloco.training.data.sources.context import Released
 from geo_diloco.training.data.tokenizer import Encoder, load_encoder
 from geo_diloco.training.models.builder import GENERATION_CONFIG, build_skeleton, vocabulary_of
 from geo_diloco.training.models.tokenizer_files import load_tokenizer

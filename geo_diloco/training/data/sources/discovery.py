@@ -13,9 +13,9 @@ from geo_diloco.errors import DataError
 from geo_diloco.manifest import DataSpec
 from geo_diloco.training.data.sources import workbooks
 from geo_diloco.training.data.sources.advice import Alternative, DataAdvice, DataRefusal
+from geo_diloco.training.data.sources.context import Context, Released
+from geo_diloco.training.data.sources.fields import NoTextError
 from geo_diloco.training.data.sources.files import Corpus, DataFile, Notes, check_encoding, printable
-from geo_diloco.training.data.sources.formats import Context, Released
-from geo_diloco.training.data.sources.formats.fields import NoTextError
 from geo_diloco.training.data.sources.location import Location
 from geo_diloco.training.data.sources.probing import probe
 from geo_diloco.training.data.sources.selection import TAR_SUFFIX, is_hidden, parse_name, select

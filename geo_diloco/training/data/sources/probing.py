@@ -5,8 +5,9 @@ from __future__ import annotations
 import re
 from dataclasses import replace
 
+from geo_diloco.training.data.sources.context import Context
 from geo_diloco.training.data.sources.files import SEEK_POINTS_MAX, DataFile, Format
-from geo_diloco.training.data.sources.formats import Context, handler
+from geo_diloco.training.data.sources.formats import handler
 from geo_diloco.training.data.sources.formats.encoding import with_encoding
 from geo_diloco.training.data.sources.selection import parse_name
 from geo_diloco.training.data.sources.streams import FormatError, compression_of, decompressed_size, is_plain, is_sheet

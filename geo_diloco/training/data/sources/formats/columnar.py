@@ -14,8 +14,10 @@ from typing import IO, Any
 import pyarrow as pa
 import pyarrow.parquet as pq
 
+from geo_diloco.training.data.sources import fields
+from geo_diloco.training.data.sources.context import Context
 from geo_diloco.training.data.sources.files import SEEK_POINTS_MAX, CorpusRecord, DataFile
-from geo_diloco.training.data.sources.formats import Context, Scan, fields, seek_point, tables
+from geo_diloco.training.data.sources.formats import Scan, seek_point, tables
 from geo_diloco.training.data.sources.released import columns
 from geo_diloco.training.data.sources.rows.filters import without_nulls
 from geo_diloco.training.data.sources.streams import FormatError, Opener

@@ -11,9 +11,12 @@ from functools import partial
 from itertools import islice
 from typing import IO, Any
 
+from geo_diloco.training.data.sources import fields
 from geo_diloco.training.data.sources.advice import RowSample
+from geo_diloco.training.data.sources.context import Context
+from geo_diloco.training.data.sources.conventions.columns import names_instructions
 from geo_diloco.training.data.sources.files import RECORD_BYTES_MAX, CorpusRecord, DataFile, RowReading
-from geo_diloco.training.data.sources.formats import Context, Scan, fields, seek_point, tables
+from geo_diloco.training.data.sources.formats import Scan, seek_point, tables
 from geo_diloco.training.data.sources.released import columns
 from geo_diloco.training.data.sources.rows import messages
 from geo_diloco.training.data.sources.rows.examples import required_paths, used_columns
@@ -175,7 +178,7 @@ def _has_known_name(context: Context, names: list[str]) -> bool:
     is_described = any(used_columns(RowReading(rows=each), names) for each in context.spec.own_rows)
     if context.spec.own_rows and not _names_positions(context):
         return is_described
-    return is_described or is_text or (not context.legacy and columns.names_instructions(context.spec, names))
+    return is_described or is_text or (not context.legacy and names_instructions(context.spec, names))
 
 
 def _names_positions(context: Context) -> bool:

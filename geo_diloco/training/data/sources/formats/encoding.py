@@ -8,8 +8,8 @@ from collections.abc import Iterator
 from contextlib import suppress
 
 from geo_diloco.training.data.sources.advice import Alternative
+from geo_diloco.training.data.sources.context import Context
 from geo_diloco.training.data.sources.files import DataFile
-from geo_diloco.training.data.sources.formats import Context
 from geo_diloco.training.data.sources.streams import FormatError, is_transcoded
 
 _CHUNK = 1 << 16

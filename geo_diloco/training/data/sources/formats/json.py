@@ -11,10 +11,13 @@ from functools import partial
 from itertools import islice
 from typing import IO, Any
 
+from geo_diloco.training.data.sources import fields
 from geo_diloco.training.data.sources.advice import RowSample
+from geo_diloco.training.data.sources.context import Context
+from geo_diloco.training.data.sources.conventions import instructions
 from geo_diloco.training.data.sources.files import RECORD_BYTES_MAX, CorpusRecord, DataFile, RowReading
-from geo_diloco.training.data.sources.formats import Context, Scan, fields, seek_point, tables
-from geo_diloco.training.data.sources.released import columns, instructions
+from geo_diloco.training.data.sources.formats import Scan, seek_point, tables
+from geo_diloco.training.data.sources.released import columns
 from geo_diloco.training.data.sources.rows import messages
 from geo_diloco.training.data.sources.rows.examples import used_columns
 from geo_diloco.training.data.sources.rows.paths import first_key

@@ -6,10 +6,12 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import cache, partial
 from typing import Any
 
+from geo_diloco.training.data.sources import fields
+from geo_diloco.training.data.sources.context import Context
+from geo_diloco.training.data.sources.conventions import columns
 from geo_diloco.training.data.sources.files import CorpusRecord, DataFile
-from geo_diloco.training.data.sources.formats import Context, fields
 from geo_diloco.training.data.sources.guessing import resolution
-from geo_diloco.training.data.sources.released import columns
+from geo_diloco.training.data.sources.released import columns as released
 from geo_diloco.training.data.sources.rows.examples import RowReader, used_columns
 from geo_diloco.training.data.sources.streams import FormatError
 
@@ -23,7 +25,7 @@ def resolve(
     context: Context, file: DataFile, kinds: Mapping[str, fields.Kind], sample: Callable[[], list[Any]]
 ) -> DataFile:
     """Return the file with the way in which its rows are read. `sample` reads the first. Raises FormatError."""
-    choose = resolution.resolve if context.released is None else columns.resolve
+    choose = resolution.resolve if context.released is None else released.resolve
     return choose(context, file, kinds, cache(sample))
 
 

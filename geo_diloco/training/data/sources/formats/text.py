@@ -9,8 +9,9 @@ from __future__ import annotations
 import re
 from functools import partial
 
+from geo_diloco.training.data.sources.context import Context
 from geo_diloco.training.data.sources.files import CorpusRecord, DataFile
-from geo_diloco.training.data.sources.formats import Context, Scan
+from geo_diloco.training.data.sources.formats import Scan
 from geo_diloco.training.data.sources.streams import Opener, decode
 
 _CELL = 1024

@@ -11,8 +11,9 @@ from typing import Any
 
 import numpy as np
 
+from geo_diloco.training.data.sources.context import Context
 from geo_diloco.training.data.sources.files import CorpusRecord, DataFile
-from geo_diloco.training.data.sources.formats import Context, Scan
+from geo_diloco.training.data.sources.formats import Scan
 from geo_diloco.training.data.sources.streams import FormatError, Opener
 
 _RECORD_TOKENS = 256

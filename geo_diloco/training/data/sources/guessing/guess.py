@@ -1,4 +1,4 @@
-"""Guess the description of a table from its first rows. It builds on the column names that 0.6.0 knew."""
+"""Guess the description of a table from its first rows."""
 
 from __future__ import annotations
 
@@ -8,9 +8,10 @@ from dataclasses import replace
 from typing import Any
 
 from geo_diloco.manifest import DataSpec, MessagesForm, RowSpec
+from geo_diloco.training.data.sources import fields
+from geo_diloco.training.data.sources.context import Context
+from geo_diloco.training.data.sources.conventions import checks, columns, instructions
 from geo_diloco.training.data.sources.files import Columns, DataFile
-from geo_diloco.training.data.sources.formats import Context, fields
-from geo_diloco.training.data.sources.released import accounting, columns, instructions
 from geo_diloco.training.data.sources.rows import choices, forms, messages
 from geo_diloco.training.data.sources.rows.messages import is_blank, key_of
 from geo_diloco.training.data.sources.rows.paths import first_key, lookup
@@ -36,10 +37,10 @@ def guess(
     def rows() -> list[Any]:
         return [{key: row[key] for key in row if key not in hidden} for row in sample()] if hidden else sample()
 
-    found = columns.with_columns(replace(context, released="0.6"), file, kinds, rows)
+    found = columns.with_columns(context, file, kinds, rows, instructions.find_all_columns)
     if found.columns is None or not found.is_chat:
         return RowSpec(text_field=found.columns.text if found.columns else found.field, guessed=True)
-    accounting.check_listed_answers(found.columns, sample())
+    checks.check_listed_answers(found.columns, sample())
     return with_chat_defaults(_translated(found.columns, sample()), sample())
 
 

@@ -10,13 +10,14 @@ from functools import cache
 from typing import Any
 
 from geo_diloco.manifest import DataSpec, RowSpec
+from geo_diloco.training.data.sources import fields
 from geo_diloco.training.data.sources.advice import Alternative, RowSample
+from geo_diloco.training.data.sources.context import Context
+from geo_diloco.training.data.sources.conventions.unread import is_harmless_name
 from geo_diloco.training.data.sources.files import Conversation, DataFile, RowReading
-from geo_diloco.training.data.sources.formats import Context, fields
 from geo_diloco.training.data.sources.guessing import guess
 from geo_diloco.training.data.sources.guessing.review import review
 from geo_diloco.training.data.sources.guessing.suggestions import field_paths
-from geo_diloco.training.data.sources.released.unread import is_harmless_name
 from geo_diloco.training.data.sources.rows import filters
 from geo_diloco.training.data.sources.rows.examples import RowReader, required_paths
 from geo_diloco.training.data.sources.rows.messages import is_blank, key_of

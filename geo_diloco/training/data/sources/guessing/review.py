@@ -9,12 +9,13 @@ from contextlib import suppress
 from typing import Any
 
 from geo_diloco.manifest import DataSpec, RowSpec
+from geo_diloco.training.data.sources import fields
 from geo_diloco.training.data.sources.advice import Alternative, Doubt
+from geo_diloco.training.data.sources.context import Context
+from geo_diloco.training.data.sources.conventions import checks
+from geo_diloco.training.data.sources.conventions.unread import Unread, unread_fields
 from geo_diloco.training.data.sources.files import DataFile, RowReading
-from geo_diloco.training.data.sources.formats import Context, fields
 from geo_diloco.training.data.sources.guessing.suggestions import chat_logs, is_answer_name, shortened, suggestions
-from geo_diloco.training.data.sources.released import accounting
-from geo_diloco.training.data.sources.released.unread import Unread, unread_fields
 from geo_diloco.training.data.sources.rows import filters
 from geo_diloco.training.data.sources.rows.examples import RowReader, required_paths
 from geo_diloco.training.data.sources.rows.messages import key_of
@@ -36,15 +37,15 @@ def review(context: Context, file: DataFile, reading: RowReading, rows: list[Any
         if described.guessed and described.is_chat:
             reading = reading.model_copy(update={"marks": tuple(_check_chats(unread, rows, texts).items())})
         elif is_new and context.spec.text_field == DataSpec.text_field != key_of(described.text_field or ""):
-            accounting.check_text_fields([each for each in unread if not each.is_harmless], described.text_field or "")
+            checks.check_text_fields([each for each in unread if not each.is_harmless], described.text_field or "")
     except FormatError as error:
         raise error.with_remedy_apart() from error
     named = [each for each in unread if not each.is_harmless]
     text = f"reading {_reading_text(described, rows)}"
     if named or described.is_chat:
-        remark = f"{text}; not read: {accounting.shares_text(named)}" if named else text
+        remark = f"{text}; not read: {checks.shares_text(named)}" if named else text
         if named and described.text_field is not None and context.advice is None:  # `init` gives commands
-            answer = accounting.likely_answer(named)
+            answer = checks.likely_answer(named)
             remark += f"; to train on {answer!r} as the answer, set data.prompt_field = {described.text_field!r} and "
             remark += f"data.answer_field = {answer!r}"
         context.notes.add(file.path, remark, kind=f"{text} {sorted(each.path for each in named)}")
@@ -82,7 +83,7 @@ def _unread(reading: RowReading, rows: list[Any], texts: _Texts) -> list[Unread]
     if is_tree:  # the ranking has used the ratings, and the other replies are left out on purpose
         unread = [each for each in unread if not each.path.startswith(f"{described.messages_field}.")]
     if chosen := re.fullmatch(r"(.+)\.(\d+)\..+", described.answer_field or ""):  # one item of a list of answers
-        unread = [accounting.of_item(each, chosen[1], chosen[2], rows) for each in unread]
+        unread = [checks.of_item(each, chosen[1], chosen[2], rows) for each in unread]
     conditions = (*reading.keep, *described.untrained_if, described.answer_if or "")
     settled = [*reading.ignored, *map(filters.path_of, conditions), (described.best or "").removeprefix(LOWEST)]
     if "reasoning_content" in reading.ignored:
@@ -107,7 +108,7 @@ def _check_chats(unread: list[Unread], rows: list[Any], texts: _Texts) -> dict[s
     answers = [each["content"] for each in turns if each["role"] == "assistant"]
     unread = [each for each in unread if not (each.marks_quality and _is_answered(each, answers))]
     try:
-        return dict(accounting.check_chat_fields(unread))
+        return dict(checks.check_chat_fields(unread))
     except FormatError as error:
         error.alternatives = _remedies(unread)
         raise
@@ -151,7 +152,7 @@ def _doubts(context: Context, file: DataFile, described: RowSpec, unread: list[U
     alternatives = [each for each in alternatives if "prompt" in each.options] or alternatives
     if not alternatives:
         return []
-    shares = accounting.shares_text(list({each.path: each for each in left_out}.values()))
+    shares = checks.shares_text(list({each.path: each for each in left_out}.values()))
     return [Doubt(f"{where}: the model would not see {shares}", alternatives, file.path)]
 
 

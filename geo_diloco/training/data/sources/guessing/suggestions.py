@@ -10,7 +10,7 @@ from itertools import islice
 from typing import Any
 
 from geo_diloco.training.data.sources.advice import Alternative, RowSample
-from geo_diloco.training.data.sources.released.unread import is_harmless_name
+from geo_diloco.training.data.sources.conventions.unread import is_harmless_name
 from geo_diloco.training.data.sources.rows import filters, messages
 from geo_diloco.training.data.sources.rows.messages import is_blank, key_of, parse_nested
 from geo_diloco.training.data.sources.rows.scopes import ALL_VALUES, LOWEST, Keys

@@ -4,24 +4,30 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import replace
 from typing import Any
 
 from geo_diloco.manifest import DataSpec
+from geo_diloco.training.data.sources.context import Context
+from geo_diloco.training.data.sources.conventions.checks import (
+    check_chat_fields,
+    check_listed_answers,
+    check_text_fields,
+    likely_answer,
+    listed_answers,
+    of_item,
+    quality_error,
+    quoted,
+    shares_text,
+)
+from geo_diloco.training.data.sources.conventions.instructions import lists_alternatives
+from geo_diloco.training.data.sources.conventions.unread import Unread, unread_fields
 from geo_diloco.training.data.sources.files import Columns, DataFile
-from geo_diloco.training.data.sources.formats import Context, fields
 from geo_diloco.training.data.sources.released import instructions
-from geo_diloco.training.data.sources.released.unread import PROMPT_NAME, Unread, unread_fields
 from geo_diloco.training.data.sources.rows import filters
 from geo_diloco.training.data.sources.rows.messages import (
-    ANSWER_NAMES,
-    is_conversation,
     is_transcript,
     key_of,
-    parse_nested,
-    to_text,
 )
 from geo_diloco.training.data.sources.rows.paths import lookup
 from geo_diloco.training.data.sources.streams import FormatError
@@ -41,8 +47,8 @@ def account_for_chat(context: Context, file: DataFile, rows: list[Any]) -> DataF
         file = file.replace(columns=columns.model_copy(update={"marks": tuple(marks.items()) or None}))
     named = [each for each in unread if not each.is_harmless]
     text = f"reading {_reading_text(columns)}"
-    if any(len(each) > 1 for each in _listed_answers(columns, rows)):
-        is_first = instructions.lists_alternatives(columns.answer or "")
+    if any(len(each) > 1 for each in listed_answers(columns, rows)):
+        is_first = lists_alternatives(columns.answer or "")
         text += " (only the first of several answers)" if is_first else " (a list is joined as lines)"
     remark = f"{text}; not read: {shares_text(named)}" if named else text
     context.notes.add(file.path, remark, kind=f"{text} {sorted(each.path for each in named)}")
@@ -79,7 +85,7 @@ def check_marks(columns: Columns, value: Any, *, at: int | None, row: int | None
         for each in filters.values_at(value, path):
             if filters.comparable(each) != filters.comparable(usual):
                 mark = Unread(path=path, values=[usual, each], share=0.0)
-                raise _quality_error([path], [mark.condition], at=at, row=row)
+                raise quality_error([path], [mark.condition], at=at, row=row)
 
 
 def _unread(columns: Columns, rows: list[Any]) -> list[Unread]:
@@ -95,50 +101,6 @@ def _unread(columns: Columns, rows: list[Any]) -> list[Unread]:
     return [each for each in unread if each.values and key_of(each.path) not in selecting]
 
 
-def of_item(field: Unread, parent: str, index: str, rows: list[Any]) -> Unread:
-    if not field.path.startswith(f"{parent}."):
-        return field
-    path = f"{parent}.{index}{field.path.removeprefix(parent)}"
-    return replace(field, path=path, values=[value for row in rows for value in filters.values_at(row, path)])
-
-
-def _listed_answers(columns: Columns, rows: list[Any]) -> list[list[Any]]:
-    """Return the answers that are lists of texts or of other objects than messages and their parts."""
-    if columns.answer is None or columns.options or columns.answers_call:
-        return []
-    answers = [lookup(row, columns.answer) for row in rows]
-    if instructions.lists_alternatives(columns.answer):
-        answers = list(map(parse_nested, answers))
-    lists = [each for each in answers if isinstance(each, list) and each and not is_conversation(each, turns=False)]
-    return [each for each in lists if isinstance(each[0], str) or to_text(each).startswith("[{")]
-
-
-def check_listed_answers(columns: Columns, rows: list[Any]) -> None:
-    """Refuse a list of answers whose first may be a bad one or only a step, or that would be read as one."""
-    lists, path = _listed_answers(columns, rows), columns.answer or ""
-    if not lists:
-        return
-    first = lists[0][0]
-    if instructions.lists_alternatives(path) and isinstance(first, dict):
-        keys = [key for key in first if key_of(key) in (*ANSWER_NAMES, "text", "content")] or list(first)
-        chosen = ".".join([path, "0", *keys[:1]])
-    elif instructions.lists_alternatives(path):
-        is_rated = any(
-            isinstance(value, list) and key_of(key) in ("labels", "scores", "ratings")
-            for row in rows
-            for key, value in row.items()
-        )
-        chosen = f"{path}.0" if is_rated else ""
-    else:
-        is_pairs = isinstance(first, str) and len(lists) == len(rows) > 1 and all(len(each) == 2 for each in lists)
-        chosen = f"{path}.0" if is_pairs else ""
-    if chosen:
-        raise FormatError(
-            f"{path!r} is a list, which may hold rival answers or the steps of one; write the answer as one text, "
-            f"or to train on the first item, set data.answer_field = {chosen!r}"
-        )
-
-
 def _reading_text(columns: Columns) -> str:
     if columns.is_tree:
         text = f"the best-ranked path through each tree in {columns.messages!r}"
@@ -149,7 +111,7 @@ def _reading_text(columns: Columns) -> str:
     if columns.context:
         text += f", with the passage in {columns.context!r}"
     if columns.options:
-        text += f", with the options in {_names(columns.options)}"
+        text += f", with the options in {quoted(columns.options)}"
     if columns.first_option is not None:
         text += f" (the first is number {columns.first_option})"
     return text + (f", with the reasoning in {columns.reasoning!r}" if columns.reasoning else "")
@@ -166,71 +128,3 @@ def _check_has_user(columns: Columns, rows: list[Any]) -> None:
             "no conversation has a message from the user, so the questions were not found; name their column with "
             "data.messages_field or data.prompt_field, or set data.text_field to train on plain text"
         )
-
-
-def check_chat_fields(unread: Sequence[Unread]) -> Mapping[str, str]:
-    """Raise FormatError if a field that decides the meaning of a conversation is unread.
-
-    Return the marks of quality that are the same in all these rows. Later rows must have the same values.
-    """
-    marks = [each for each in unread if each.marks_quality]
-    if undecided := [each for each in marks if each.is_undecided]:
-        raise _quality_error([each.path for each in undecided], [each.condition for each in undecided])
-    if options := [each.path for each in unread if each.offers_options]:
-        raise FormatError(
-            f"the model would not see the options in {_names(options)}; write them as a list such as "
-            '"choices": ["nail", "pear"], with the right one\'s letter or text as the answer, or to train without '
-            f"them, set {_ignoring(options)}"
-        )
-    if reasoning := [each.path for each in unread if each.holds_reasoning]:
-        raise FormatError(
-            f"the reasoning in {_names(reasoning)} would be lost; put it in a column 'reasoning' or in each answer's "
-            f"'reasoning_content', or to train without it, set {_ignoring(reasoning)}"
-        )
-    return {each.path: str(each.values[0]) for each in marks}
-
-
-def check_text_fields(unread: Sequence[Unread], text: str) -> None:
-    """Raise NoTextError if the column that was guessed to be plain text is only a part of instruction data."""
-    found = [each.path for each in unread if each.holds_instructions or each.offers_options]
-    if unread and PROMPT_NAME.fullmatch(key_of(text)):
-        raise fields.NoTextError(
-            f"{text!r} holds questions, but no column has a usual name for the answer (found: "
-            f"{_names([each.path for each in unread])}); set data.prompt_field = {text!r} and the answer's column, "
-            f"such as data.answer_field = {likely_answer(unread)!r}, or for plain text, data.text_field = {text!r}"
-        )
-    if found:
-        raise fields.NoTextError(
-            f"{_names(found)} would not be read; write one row per example, with the columns 'question', 'answer' and "
-            f"optionally 'context' and 'choices', or to train on plain text alone, set data.text_field = {text!r}"
-        )
-
-
-def likely_answer(unread: Sequence[Unread]) -> str:
-    def likelihood(field: Unread) -> tuple[bool, bool, float]:
-        return not (field.marks_quality or field.offers_options), field.holds_answers, field.share
-
-    return max(unread, key=likelihood).path
-
-
-def _quality_error(paths: Sequence[str], conditions: Sequence[str], **where: Any) -> FormatError:
-    return FormatError(
-        f"the rows are rated in {_names(paths)}, and bad answers would be trained on like good ones; to keep the good "
-        f"rows, set data.keep_rows = {json.dumps(conditions, ensure_ascii=False)}, or to keep all, {_ignoring(paths)}",
-        **where,
-    )
-
-
-def _ignoring(paths: Sequence[str]) -> str:
-    return f"data.ignored_fields = {json.dumps(paths, ensure_ascii=False)}"
-
-
-def _names(paths: Sequence[str]) -> str:
-    return ", ".join(repr(path[:60]) for path in paths[:10])
-
-
-def shares_text(unread: Sequence[Unread]) -> str:
-    """List the largest fields with their part of the text."""
-    largest = sorted(unread, key=lambda each: -each.share)
-    parts = [f"{each.path[:60]!r} ({max(each.share, 0.01):.0%} of the text)" for each in largest[:10]]
-    return ", ".join(parts) + (f" and {len(largest) - 10} more" if len(largest) > 10 else "")

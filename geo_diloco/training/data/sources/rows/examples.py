@@ -11,8 +11,8 @@ from typing import Any
 from geo_diloco.manifest import RowSpec
 from geo_diloco.manifest.templates import parse_template
 from geo_diloco.training.data.sources.advice import Alternative
+from geo_diloco.training.data.sources.fields import is_metadata_name, record_of
 from geo_diloco.training.data.sources.files import RECORD_BYTES_MAX, Conversation, CorpusRecord, RowReading
-from geo_diloco.training.data.sources.formats.fields import is_metadata_name, record_of
 from geo_diloco.training.data.sources.rows import filters
 from geo_diloco.training.data.sources.rows.columns import MEDIA_NAMES, ColumnReader
 from geo_diloco.training.data.sources.rows.messages import Message, is_blank, key_of

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from geo_diloco.training.data.sources.formats import fields
+from geo_diloco.training.data.sources import fields
 from geo_diloco.training.data.sources.rows import filters, messages
 from geo_diloco.training.data.sources.rows.messages import is_blank, key_of
 from geo_diloco.training.data.sources.streams import FormatError
