@@ -50,6 +50,7 @@ _COMMANDS = {
     "access": "access.commands:access",
     "export": "export:export",
     "chat": "chat:chat",
+    "evaluate": "evaluate:evaluate",
     "snapshots": "export:snapshots",
     "rollback": "export:rollback",
     "tensorboard": "monitor.tensorboard:tensorboard",

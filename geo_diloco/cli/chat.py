@@ -7,21 +7,28 @@ import re
 import sys
 import tempfile
 from collections.abc import Iterator, Mapping
-from contextlib import suppress
+from contextlib import nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from geo_diloco.cli.monitor.notices import keep_talking
-from geo_diloco.cli.options import answer, check_number
+from geo_diloco.cli.options import answer, check_number, say
 from geo_diloco.cli.runs import locate
-from geo_diloco.errors import ConfigError
+from geo_diloco.common.model_names import refuse_gguf
+from geo_diloco.errors import ConfigError, DataError
+from geo_diloco.system.terminal import own_keyboard
+from geo_diloco.tools.planning.data_keys import _with_line_breaks
 
 if TYPE_CHECKING:
     from geo_diloco.training.models.conversation import ChatModel
 
 _INVITE_OR_HUB_NAME = re.compile(r"\s*(gd\d+-|env:)|\w[\w.-]*/[\w.-]+$")
+_YOU = "you:   "
+
+MaxTokensFlag = Annotated[int, typer.Option(help="The longest answer.")]
+DeviceFlag = Annotated[str, typer.Option(help="auto, cpu, cuda[:N], xpu[:N] or mps.")]
 
 
 def chat(
@@ -32,45 +39,73 @@ def chat(
         ),
     ] = None,
     compare: Annotated[bool, typer.Option("--compare", help="Also show the answers of the model's base.")] = False,
-    max_tokens: Annotated[int, typer.Option(help="The longest answer.")] = 256,
-    device: Annotated[str, typer.Option(help="auto, cpu, cuda[:N], xpu[:N] or mps.")] = "auto",
+    max_tokens: MaxTokensFlag = 256,
+    device: DeviceFlag = "auto",
+    system: Annotated[
+        str | None, typer.Option(metavar="TEXT", help="The system turn, or '' for none. [default: as in training]")
+    ] = None,
 ) -> None:
     """Talk to a model.
 
-    Answers are greedy. An empty line ends the conversation. From a pipe, each line is a question of its own.
+    Answers are greedy. A paste is one message, and Ctrl-D ends the conversation. From a pipe, each line is a question
+    of its own.
     """
-    check_number("--max-tokens", max_tokens, 1, 1 << 20)
-    source = locate(model, newest=True)
-    if not (os.path.exists(os.path.expanduser(source)) or _INVITE_OR_HUB_NAME.match(source)):  # before the slow imports
-        raise ConfigError(f"{source[:200]}: no such folder or run; `geo-diloco runs` lists this machine's runs")
-    with tempfile.TemporaryDirectory(prefix="geo-diloco-chat-") as scratch:
+    is_typed = sys.stdin is not None and sys.stdin.isatty()
+    keyboard = own_keyboard() if is_typed else nullcontext()
+    with keyboard, tempfile.TemporaryDirectory(prefix="geo-diloco-chat-") as scratch:
+        check_number("--max-tokens", max_tokens, 1, 1 << 20)
+        source = model_source(model)
         with keep_talking("loading the model"):
             from geo_diloco.common.observability import stderr_log
-            from geo_diloco.tools.admin.chat import ChatOpener
+            from geo_diloco.tools.answers.models import ChatOpener
 
-            models = ChatOpener(device, Path(scratch), stderr_log(None, level="info")).open(source, with_base=compare)
-        _converse(models, max_tokens)
+            found = ChatOpener(device, Path(scratch), stderr_log(None, level="info")).find(source, with_base=compare)
+            models = found.load(system=system and _with_line_breaks(system))
+        if is_typed:
+            _converse(models, max_tokens)
+        else:
+            _answer_lines(models, max_tokens)
+
+
+def model_source(model: str | None) -> str:
+    """Resolve a model's argument, and refuse what can't be one before the slow imports."""
+    source = locate(model, newest=True)
+    refuse_gguf(source)
+    if not (os.path.exists(os.path.expanduser(source)) or _INVITE_OR_HUB_NAME.match(source)):
+        raise ConfigError(f"{source[:200]}: no such folder or run; `geo-diloco runs` lists this machine's runs")
+    return source
 
 
 def _converse(models: Mapping[str, ChatModel], max_tokens: int) -> None:
-    is_typed = sys.stdin is not None and sys.stdin.isatty()
-    has_labels = is_typed or len(models) > 1
-    histories: dict[str, list[dict[str, str]]] = {name: [] for name in models}
-    for question in _typed_questions() if is_typed else _piped_questions():
-        if has_labels and not is_typed:
-            _show(f"you:   {question}\n")
+    from geo_diloco.cli.chat_editor import typed_questions
+
+    prompting = models["model"].prompting
+    if prompting.system:
+        say(f"System turn: {prompting.system[:200]!r}{'...' * (len(prompting.system) > 200)}", err=True)
+    if prompting.form:
+        say(f"The model learned prompts of the form {prompting.form!r}, and sees each message alone.", err=True)
+    histories: dict[str, list[dict[str, str]]] = {}
+    for question in typed_questions(_YOU):
+        try:
+            for name, model in models.items():
+                history = [] if prompting.form else histories.setdefault(name, [])
+                history.append({"role": "user", "content": question})
+                _show(f"{name + ':':7}")
+                history.append({"role": "assistant", "content": model.answer(history, max_tokens, _show)})
+                _show("\n")
+        except DataError as error:
+            histories.clear()
+            say(f"\nerror {error.code}: {error}. The next message begins a new conversation.", err=True)
+
+
+def _answer_lines(models: Mapping[str, ChatModel], max_tokens: int) -> None:
+    has_labels = len(models) > 1
+    for question in _piped_questions():
+        _show(f"{_YOU}{question}\n" * has_labels)
         for name, model in models.items():
-            history = histories[name] if is_typed else []
-            history.append({"role": "user", "content": question})
             _show(f"{name + ':':7}" * has_labels)
-            history.append({"role": "assistant", "content": model.answer(history, max_tokens, _show)})
+            model.answer([{"role": "user", "content": question}], max_tokens, _show)
             _show("\n")
-
-
-def _typed_questions() -> Iterator[str]:
-    with suppress(EOFError):
-        while question := input("you:   ").strip():
-            yield question
 
 
 def _piped_questions() -> Iterator[str]:

@@ -23,7 +23,7 @@ _DATA_AND_FLEET = {
 }
 SECTIONS = {
     "": {
-        "Everyday commands": "finetune chat group join relay runs demo",
+        "Everyday commands": "finetune chat evaluate group join relay runs demo",
         "Set up a run step by step": "init preview start status dashboard doctor export",
         "Control a peer on this machine": "pause resume leave",
         "Manage a run": "amend finish extend remove handover snapshots rollback reform restore bootstrap tensorboard",
@@ -41,6 +41,10 @@ SECTIONS = {
         "Your own trainer": "--script --maximize --minimize --labels",
         "Training": "--epochs --learning-rate --sequence-length --test-data",
         **_DATA_AND_FLEET,
+    },
+    "evaluate": {
+        "Describe the rows, as for `finetune`": _DATA_AND_FLEET["Describe the rows"].replace(" --text", ""),
+        "Data format": "--messages-field --prompt-field --answer-field --encoding",
     },
     "start": {
         "Options": "--group --detach --run-dir --data-dir --device --threads --config",
@@ -84,6 +88,7 @@ EXAMPLES = {
     "doctor": "invite.txt",
     "export": "my-run --to my-model",
     "chat": "my-model --compare",
+    "evaluate": "my-model test.csv --predictions answers.csv",
     "amend": "my-run --set learning_rate=1e-4 --set interval_steps=48",
     "finish": "my-run --wait",
     "extend": "my-run --set tokens=20000000",

@@ -5,11 +5,14 @@ from __future__ import annotations
 import json
 import math
 import re
+import unicodedata
+from collections import Counter
 from typing import Any, Literal
 
 AnswerForm = Literal["text", "json", "tool_call"]
 FORM_NAMES: dict[AnswerForm, str] = {"json": "JSON", "tool_call": "tool calls"}
 _Z = 1.96
+_WITHOUT_SPACES = re.compile(r"[\u0e00-\u0eff\u1000-\u109f\u1780-\u17ff\u3040-\u30ff\u3400-\u9fff]")
 _FENCED = re.compile(r"```(?:json)?(.*)```", re.DOTALL)
 _CALL_MARKERS = re.compile(r"</?tool_call>|\[TOOL_CALLS\]|<\|python_tag\|>")
 _TAGGED_CALL = re.compile(r"<function=([^<>]+)>(.*)</function>", re.DOTALL)
@@ -98,6 +101,26 @@ def _typed(value: object) -> object:
     if isinstance(value, list):
         return [_typed(each) for each in value]
     return isinstance(value, bool), value
+
+
+def without_reasoning(text: str) -> str:
+    """Return what follows a model's reasoning. The prompt may hold the tag that opens it."""
+    return text.rpartition("</think>")[2].strip()
+
+
+def words(text: str) -> list[str]:
+    """Split a text, ignoring case and punctuation. In scripts without spaces, each character counts as a word."""
+    folded = unicodedata.normalize("NFKC", text).casefold()
+    plain = "".join(" " if unicodedata.category(each)[0] == "P" and each != "_" else each for each in folded)
+    return _WITHOUT_SPACES.sub(r" \g<0> ", plain).split()
+
+
+def word_overlap(answer: str, expected: str) -> float:
+    """Return the F1 score of the words that two texts share, whatever their order."""
+    given = Counter(words(answer))
+    wanted = Counter(words(expected))
+    total = given.total() + wanted.total()
+    return 2 * (given & wanted).total() / total if total else float(is_exact(answer, expected))
 
 
 def share_interval(right: int, rows: int) -> tuple[float, float]:

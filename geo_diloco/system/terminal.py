@@ -1,4 +1,4 @@
-"""List the signals that stop a process, and keep it running and writing after its terminal is closed."""
+"""List the signals that stop a process, keep it writing after its terminal is closed, and hold back typed text."""
 
 from __future__ import annotations
 
@@ -9,16 +9,28 @@ import signal
 import stat
 import sys
 import threading
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from functools import partial
 from types import FrameType
 from typing import Any
 
 if sys.platform == "win32":
+    import msvcrt
+
     from geo_diloco.system.windows import console
 
     HANGUP = signal.SIGBREAK
 else:
+    import select
+    import termios
+    import tty
+
     HANGUP = signal.SIGHUP
+
+PASTE_GAP_S = 0.1
+"""Text that arrives with shorter pauses than this is taken for one paste."""
 
 _ignores_broken_pipes = False
 
@@ -70,6 +82,53 @@ def use_utf8_output() -> None:
         for stream in (sys.stdout, sys.stderr):
             if isinstance(stream, io.TextIOWrapper):
                 stream.reconfigure(encoding="utf-8", errors="backslashreplace")
+
+
+@contextmanager
+def own_keyboard() -> Iterator[None]:
+    """Keep what is typed for this process, and discard what it has not read in the end, or the shell would run it.
+
+    The standard input must be a terminal. Ctrl-C still interrupts.
+    """
+    with _without_line_editing():
+        try:
+            yield
+        finally:
+            time.sleep(PASTE_GAP_S)
+            while _discard_typed():  # a terminal sends a long paste only as fast as it is read
+                time.sleep(PASTE_GAP_S)
+
+
+@contextmanager
+def _without_line_editing() -> Iterator[None]:
+    """Switch off the terminal's own editing, which cuts long lines and turns CRLF into two line breaks."""
+    if sys.platform == "win32":
+        yield
+    else:
+        before = termios.tcgetattr(sys.stdin)
+        tty.setcbreak(sys.stdin, termios.TCSANOW)
+        input_flags, *others = termios.tcgetattr(sys.stdin)
+        termios.tcsetattr(sys.stdin, termios.TCSANOW, [input_flags & ~termios.ICRNL, *others])
+        try:
+            yield
+        finally:
+            with suppress(termios.error):  # the terminal may be closed
+                termios.tcflush(sys.stdin, termios.TCIFLUSH)
+                termios.tcsetattr(sys.stdin, termios.TCSANOW, before)
+
+
+def _discard_typed() -> bool:
+    """Return whether there was anything to discard."""
+    has_read = False
+    if sys.platform == "win32":
+        while msvcrt.kbhit():
+            msvcrt.getwch()
+            has_read = True
+    else:
+        with suppress(OSError):
+            while select.select([sys.stdin], [], [], 0)[0] and os.read(sys.stdin.fileno(), 1 << 16):
+                has_read = True
+    return has_read
 
 
 def outlive_terminal(*, hung_up: bool = False) -> None:

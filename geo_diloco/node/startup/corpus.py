@@ -15,12 +15,14 @@ from geo_diloco.common.observability import EventLog, TaskProgress, printable, s
 from geo_diloco.errors import DataError, ModelError
 from geo_diloco.manifest import SCRIPT_SHARES, DataSpec, Digest, RunManifest
 from geo_diloco.node.folder.corpus_summary import CorpusSummary, has_summary, write_summary
+from geo_diloco.node.folder.prompting import write_prompting
 from geo_diloco.node.folder.row_descriptions import described_source, has_descriptions, store_guesses
 from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.node.machine.memory import available_memory
 from geo_diloco.protocol.messages import BlobRef
 from geo_diloco.runtime.storage.assets import AssetStore
 from geo_diloco.runtime.storage.disk import atomic_write
+from geo_diloco.training.chat.prompting import ChatHabits, stated_prompting
 from geo_diloco.training.chat.template_tokens import untrained_template_tokens
 from geo_diloco.training.data.chunks import compress
 from geo_diloco.training.data.corpus import list_files, prepare_chat, run_encoder
@@ -166,6 +168,7 @@ def _index_sources(manifest: RunManifest, files: list[FileList], store: AssetSto
     sizes, shares = [], []
     left_out: list[int] = []
     answers: list[bool] = []
+    habits = ChatHabits()
     with closing(run_encoder(manifest, store.root)) as encoder:
         for part, (each, own) in enumerate(zip(files, spec.parts(), strict=True)):
             name, found = source_name(own.source), survey(each, own, encoder, length=length)
@@ -180,6 +183,11 @@ def _index_sources(manifest: RunManifest, files: list[FileList], store: AssetSto
             (store.root / _asset_name(INDEX_ASSET, part)).write_bytes(index.to_bytes())
             (store.root / _asset_name(FILES_ASSET, part)).write_bytes(each.to_bytes())
             shares.append(index.num_shares)
+            if each.is_chat:
+                _read_habits(habits, each, index, own)
+    if spec.chat is not None:
+        sources = [replace(own, rows=each.descriptions()) for each, own in zip(files, spec.parts(), strict=True)]
+        write_prompting(store.root, habits.complete(stated_prompting(sources), store.root / "tokenizer"))
     epoch = epoch_size(spec, sizes) * length
     repeated = sum(answers) / max(1, len(answers))
     summary = CorpusSummary(
@@ -193,6 +201,14 @@ def _index_sources(manifest: RunManifest, files: list[FileList], store: AssetSto
     budget = f", so stop.tokens is about {manifest.stop.tokens / epoch:.2f} epochs" if manifest.stop.tokens else ""
     log.note("data", f"an epoch has about {epoch:,} tokens{budget}")
     return shares[leading(spec)]
+
+
+def _read_habits(habits: ChatHabits, files: FileList, index: CorpusIndex, spec: DataSpec) -> None:
+    """Read a source's conversations again, or only its first chunk if that would be a large download."""
+    is_whole = not is_remote(files.root) or index.train.stop <= REMOTE_SCAN_BYTES_MAX
+    with closing(open_reader(files, Location(files.root), index, spec)) as reader:
+        numbers = range(index.num_chunks if is_whole else 1)
+        habits.read(map(chunk_function(reader, index), numbers), is_whole=is_whole)
 
 
 def _digest_for_copies(files: FileList, spec: DataSpec) -> str:

@@ -33,6 +33,7 @@ from geo_diloco.monitoring.problems import REMEDIES, unchanged_problem
 from geo_diloco.monitoring.report import report_of
 from geo_diloco.node.folder.evaluators import read_evaluators
 from geo_diloco.node.folder.finished import ended_status, folders_of, last_status, newest_folders, recorded_run_end
+from geo_diloco.node.folder.prompting import read_prompting
 from geo_diloco.node.folder.registry import known_folders, record_export
 from geo_diloco.node.folder.rundir import RunDir, read_manifest, serving_folder
 from geo_diloco.node.machine.memory import available_memory, is_on_ram_disk
@@ -119,9 +120,15 @@ def export(
 
 
 def write_export(
-    source: Path | Invite, to: Path, choices: ExportChoices, contacts: Sequence[str], log: EventLog
+    source: Path | Invite,
+    to: Path,
+    choices: ExportChoices,
+    contacts: Sequence[str],
+    log: EventLog,
+    *,
+    is_kept: bool = True,
 ) -> None:
-    """Do the work of `export`, whose arguments have been checked."""
+    """Do the work of `export`, whose arguments have been checked. A temporary copy does not count as an export."""
     dtype, snapshot, merge, show_rows, adapter_scale = choices
     with staged_folder(to) as draft, ExitStack() as stack:
         scratch = RunDir(draft.with_name("download"))
@@ -143,7 +150,7 @@ def write_export(
             _add_report(draft, weights, manifest, log, show_rows=show_rows)
         if snapshot is None:
             _report_better_snapshot(weights, metadata, manifest, log)
-    if weights.folder is not scratch or known_folders():  # for `remove`
+    if is_kept and (weights.folder is not scratch or known_folders()):  # for `remove`
         record_export(manifest.run_id(), weights.commit)
     if snapshot is None:
         _report(weights, manifest, log, is_downloaded=weights.folder is scratch)
@@ -177,7 +184,7 @@ def _metadata(weights: StoredWeights, manifest: RunManifest) -> dict[str, Any]:
     metadata = {"commit": weights.commit, "final": weights.is_final, **_results(weights, manifest)}
     if weights.unmerged:
         metadata |= {"unmerged_fragments": list(weights.unmerged), "fragments": len(weights.digests)}
-    return metadata
+    return metadata | read_prompting(manifest, weights.folder.assets).facts()
 
 
 def _scale_adapter(model: Any, manifest: RunManifest, scale: float, metadata: dict[str, Any]) -> dict[str, Any]:

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from geo_diloco.manifest import RunManifest
+from geo_diloco.training.chat.prompting import Prompting
 from geo_diloco.training.models.families import auto_class
 
 BUFFERS_FILE = "buffers.safetensors"
@@ -34,10 +35,13 @@ def model_card(manifest: RunManifest, folder: Path, model: Any, facts: Mapping[s
         summary = "These are the initial weights of a geo_diloco run. They hold none of its training."
     reported = facts.get("reported_metrics", {})
     origin = "as learners reported it" if facts.get("final", True) else "estimated from learners' reports"
+    prompting = Prompting.of_facts(facts)
     rows = {
         "Base model": base and f"{_text(base)}, revision {_text(spec.revision)}",
         "Method": f"LoRA of rank {spec.lora.rank}" if spec.lora else "All weights",
         "Trained on": _amount_text(facts, unit) if is_trained else None,
+        "System turn": prompting.system and _cell(prompting.system),
+        "Form of the prompts": prompting.form and _cell(prompting.form.replace("\n", r"\n")),
         "Untrained": _unmerged_text(facts) if is_trained else None,
         "Adapter scale": f"{facts['adapter_scale']:g}" if "adapter_scale" in facts else None,
         "Setbacks": " ".join(facts.get("setbacks", ())),
@@ -50,7 +54,7 @@ def model_card(manifest: RunManifest, folder: Path, model: Any, facts: Mapping[s
         "Run": f"`{manifest.run_id()}`" + (f", commit {facts['commit']}" if "commit" in facts else ""),
     }
     table = "\n".join(f"| {name} | {value} |" for name, value in rows.items() if value)
-    code = "\n".join(_loading_code(manifest, folder, model) if has_config else _factory_code(manifest))
+    code = "\n".join(_loading_code(manifest, folder, model, prompting) if has_config else _factory_code(manifest))
     return (
         f"---\n{header.to_yaml()}\n---\n\n# {_text(manifest.name)}\n\n{summary}\n\n"
         f"| Training | |\n|---|---|\n{table}\n\n## Use\n\n```python\n{code}\n```\n"
@@ -137,7 +141,17 @@ def _factory_code(manifest: RunManifest) -> list[str]:
     ]
 
 
-def _loading_code(manifest: RunManifest, folder: Path, model: Any) -> list[str]:
+def _asking_code(prompting: Prompting) -> list[str]:
+    system = f'{{"role": "system", "content": {_literal(prompting.system)}}}, ' if prompting.system else ""
+    variables = "".join(f", {name}={value}" for name, value in prompting.template_variables.items())
+    return [
+        f'messages = [{system}{{"role": "user", "content": "Hi"}}]',
+        f'prompt = tokenizer.apply_chat_template(messages, add_generation_prompt=True, return_tensors="pt"{variables})',
+        "print(tokenizer.decode(model.generate(**prompt, max_new_tokens=100)[0]))",
+    ]
+
+
+def _loading_code(manifest: RunManifest, folder: Path, model: Any, prompting: Prompting) -> list[str]:
     spec, imports, lines = manifest.model, {"transformers"}, []
     is_language = _is_built_causal(manifest, model) or type(model).__name__.endswith(("ForCausalLM", "LMHeadModel"))
     loader = auto_class(model.config).__name__ if is_language else type(model).__name__
@@ -169,11 +183,7 @@ def _loading_code(manifest: RunManifest, folder: Path, model: Any) -> list[str]:
     elif (folder / "tokenizer_config.json").exists():
         lines.append("tokenizer = transformers.AutoTokenizer.from_pretrained(folder)")
     if manifest.data.chat is not None:
-        lines.append('messages = [{"role": "user", "content": "Hi"}]')
-        lines.append(
-            'prompt = tokenizer.apply_chat_template(messages, add_generation_prompt=True, return_tensors="pt")'
-        )
-        lines.append("print(tokenizer.decode(model.generate(**prompt, max_new_tokens=100)[0]))")
+        lines += _asking_code(prompting)
     return [
         *(f"import {name}" for name in sorted(imports)),
         "",

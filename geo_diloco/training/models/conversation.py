@@ -2,19 +2,24 @@
 
 from __future__ import annotations
 
+import json
 import os
 import warnings
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
 import torch
 from safetensors import SafetensorError
+from torch import Tensor
 
+from geo_diloco.common.observability import printable
 from geo_diloco.errors import DataError, ModelError
 from geo_diloco.manifest import ModelSpec
+from geo_diloco.training.chat.prompting import Prompting
 from geo_diloco.training.lifecycle.memory import is_out_of_memory
 from geo_diloco.training.models.base_reader import find_tensors
 from geo_diloco.training.models.builder import empty_base, load_frozen
@@ -30,7 +35,8 @@ from geo_diloco.training.models.hub import (
 from geo_diloco.training.models.kernels import use_reference_kernels_on_cpu
 from geo_diloco.training.models.tensor_files import tensors_in_files
 
-Messages = Sequence[dict[str, str]]
+Messages = Sequence[dict[str, Any]]
+_GREETING = {"role": "user", "content": "Hi"}
 
 
 @dataclass(frozen=True)
@@ -39,6 +45,7 @@ class ChatModel:
     tokenizer: Any
     context: Callable[[], AbstractContextManager[object]] = nullcontext
     """Holds while it generates, such as one that disables an adapter."""
+    prompting: Prompting = field(default_factory=Prompting)
 
     def answer(self, messages: Messages, max_tokens: int, show: Callable[[str], object]) -> str:
         """Return the next message, and pass its parts to `show` as they come. Raises DataError or ModelError."""
@@ -52,27 +59,122 @@ class ChatModel:
                 show(text)
 
         streamer = Streamer(self.tokenizer, skip_prompt=True, skip_special_tokens=True)
-        self._generate(self._prompt(messages), max_tokens, streamer)
+        prompt = self.prompt(messages)
+        tokens = torch.tensor([prompt], device=self.model.device)
+        self.generate(tokens, torch.ones_like(tokens), self.room(prompt, max_tokens), streamer=streamer)
         return "".join(parts)
 
-    def _prompt(self, messages: Messages) -> list[int]:
-        """Without a chat template, the model continues the last message."""
-        if not self.tokenizer.chat_template:
-            return list(self.tokenizer(messages[-1]["content"])["input_ids"])
-        try:
-            return list(self.tokenizer.apply_chat_template(list(messages), add_generation_prompt=True)["input_ids"])
-        except Exception as error:  # a template can raise anything
-            raise ModelError(f"the model's chat template fails ({one_line(error)}); export the model again") from error
+    def prompt(self, messages: Messages, tools: Any = None) -> list[int]:
+        """Return the tokens that ask for the next message. Without a chat template, the model continues the last.
 
-    def _generate(self, prompt: list[int], max_tokens: int, streamer: Any) -> None:
-        length = len(prompt)
-        limit = getattr(self.model.config.get_text_config(), "max_position_embeddings", None) or length + max_tokens
-        if length >= limit:
-            raise DataError(f"the conversation has {length:,} tokens, and the model takes {limit:,}; shorten it")
-        inputs = torch.tensor([prompt], device=self.model.device)
-        options = greedy_options(self.model, min(max_tokens, limit - length))
+        Raises DataError if these messages can't be asked, and ModelError if none can.
+        """
+        try:
+            tokens = self._checked_tokens(messages, tools)
+        except DataError:
+            self._check_usable()
+            raise
+        if (room := self.room(tokens, 1)) < 1:
+            problem = f"the conversation has {len(tokens):,} tokens, and the model takes {len(tokens) + room:,}"
+            raise DataError(problem, remedy="shorten it")
+        return tokens
+
+    def room(self, prompt: Sequence[int], max_tokens: int) -> int:
+        """Return the most tokens that the answer to a prompt may have."""
+        limit: int | None = getattr(self.model.config.get_text_config(), "max_position_embeddings", None)
+        return min(max_tokens, limit - len(prompt)) if limit else max_tokens
+
+    def generate(self, tokens: Tensor, mask: Tensor, count: int, **options: Any) -> Any:
+        """Add up to `count` tokens to each row, and return the sequences with their cache."""
+        options |= greedy_options(self.model, count) | {"return_dict_in_generate": True, "cache_implementation": None}
         with self.context(), torch.inference_mode(), no_progress_bar(quiet=True):
-            self.model.generate(input_ids=inputs, attention_mask=torch.ones_like(inputs), streamer=streamer, **options)
+            return self.model.generate(input_ids=tokens, attention_mask=mask, **options)
+
+    @cached_property
+    def stop_tokens(self) -> frozenset[int]:
+        stops = self.model.generation_config.eos_token_id
+        return frozenset([stops] if isinstance(stops, int) else stops or ())
+
+    def decode(self, tokens: list[int]) -> str:
+        """Return the text before the first stop token."""
+        end = next((place for place, token in enumerate(tokens) if token in self.stop_tokens), None)
+        return str(self.tokenizer.decode(tokens[:end], skip_special_tokens=True))
+
+    def written(self, answer: dict[str, Any], messages: Messages, tools: Any) -> str:
+        """Return the text that the model should generate for an answer. Each template has its form of tool calls."""
+        calls = [each["function"] for each in answer.get("tool_calls", ())]
+        if not calls:
+            return str(answer["content"])
+        prompt = self.prompt(messages, tools)
+        whole = self._tokens([*messages, answer], tools, is_prompt=False)
+        pairs = enumerate(zip(prompt, whole, strict=False))
+        start = next((place for place, (asked, given) in pairs if asked != given), len(prompt))
+        text = self.decode(whole[start:])
+        if all(each["name"] in text for each in calls):
+            return text
+        return "".join(f"<tool_call>{json.dumps(each, ensure_ascii=False)}</tool_call>" for each in calls)
+
+    def _check_usable(self) -> None:
+        try:
+            self._checked_tokens([_GREETING], None)
+        except DataError as error:
+            remedy = "give the model its own tokenizer and chat template, or ask a fine-tune of it"
+            raise ModelError(error.problem, remedy=remedy) from error
+
+    def _checked_tokens(self, messages: Messages, tools: Any) -> list[int]:
+        tokens = self._tokens(messages, tools, is_prompt=True)
+        if not tokens:
+            raise DataError("the message gives no token", remedy="write another")
+        size = self.model.get_input_embeddings().weight.shape[0]
+        if max(tokens) >= size:
+            token = self.tokenizer.convert_ids_to_tokens(max(tokens))
+            problem = f"the tokenizer's {token!r} is token {max(tokens):,}, but the model has only {size:,} embeddings"
+            raise DataError(problem, remedy="leave it out")
+        return tokens
+
+    def _tokens(self, messages: Messages, tools: Any, *, is_prompt: bool) -> list[int]:
+        text = messages[-1]["content"]
+        if has_template := bool(self.tokenizer.chat_template):
+            text = self._render(self._with_system(messages), tools, is_prompt=is_prompt)
+        text = text.encode("utf-8", "replace").decode()
+        return list(self.tokenizer(text, add_special_tokens=not has_template, verbose=False)["input_ids"])
+
+    def _render(self, messages: Messages, tools: Any, *, is_prompt: bool) -> str:
+        options = {"tools": tools, "add_generation_prompt": is_prompt, **self.prompting.template_variables}
+        try:
+            try:
+                return str(self.tokenizer.apply_chat_template(list(messages), tokenize=False, **options))
+            except TypeError:  # some templates take a tool call's arguments only as JSON text
+                messages = list(map(_with_arguments_as_text, messages))
+                return str(self.tokenizer.apply_chat_template(messages, tokenize=False, **options))
+        except Exception as error:  # a template can raise anything
+            problem = f"the model's chat template fails ({printable(one_line(error))})"
+            raise DataError(problem, remedy="change the messages") from error
+
+    def _with_system(self, messages: Messages) -> Messages:
+        """Add the system turn. As in training, it joins the first question if the template takes none."""
+        if self.prompting.system and messages[0]["role"] != "system":
+            messages = [{"role": "system", "content": self.prompting.system}, *messages]
+        if [each["role"] for each in messages[:2]] != ["system", "user"] or self._takes_system:
+            return messages
+        content = "\n\n".join(filter(None, (messages[0]["content"], messages[1]["content"])))
+        return [messages[1] | {"content": content}, *messages[2:]]
+
+    @cached_property
+    def _takes_system(self) -> bool:
+        probe = [{"role": "system", "content": "Rule9"}, _GREETING, {"role": "assistant", "content": "Hello"}]
+        try:
+            return "Rule9" in self._render(probe, None, is_prompt=False)
+        except DataError:
+            return False
+
+
+def _with_arguments_as_text(message: dict[str, Any]) -> dict[str, Any]:
+    calls = []
+    for call in message.get("tool_calls", ()):
+        arguments = json.dumps(call["function"]["arguments"], ensure_ascii=False)
+        calls.append(call | {"function": call["function"] | {"arguments": arguments}})
+    return message | {"tool_calls": calls} if calls else message
 
 
 def greedy_options(model: Any, max_tokens: int) -> dict[str, Any]:

@@ -26,6 +26,7 @@ from geo_diloco.manifest import ModelSpec, RunManifest
 from geo_diloco.numerics.fragments import Layout, named_trainable, scatter_
 from geo_diloco.numerics.parameters import plain_buffers, plain_name
 from geo_diloco.training.chat.modelfile import modelfile_text
+from geo_diloco.training.chat.prompting import Prompting
 from geo_diloco.training.models.base_files import CONFIG, write_config, write_tokenizer_files
 from geo_diloco.training.models.builder import GENERATION_CONFIG, build_model, has_base, load_lora_base, make_config
 from geo_diloco.training.models.card import BUFFERS_FILE, GENERATION_FILE, model_card
@@ -137,7 +138,7 @@ def write_model(
     if script and spec.architecture is not None and assets is not None:
         _write_script_settings(script, manifest.model, assets, folder)
     if is_pretrained and not is_adapter and assets is not None:
-        _write_modelfile(manifest, model, assets, folder)
+        _write_modelfile(manifest, model, assets, folder, Prompting.of_facts(described))
     if spec.revision is not None:
         described |= {"base_model": spec.pretrained, "base_revision": spec.revision}
     if spec.factory is not None:
@@ -197,14 +198,14 @@ def _may_chat(manifest: RunManifest) -> bool:
     return manifest.data.chat is not None or (lora is not None and lora.adapter is not None)
 
 
-def _write_modelfile(manifest: RunManifest, model: Any, assets: Path, folder: Path) -> None:
+def _write_modelfile(manifest: RunManifest, model: Any, assets: Path, folder: Path, prompting: Prompting) -> None:
     is_scripted_chat = (
         manifest.model.architecture is not None and model.can_generate() and not model.config.is_encoder_decoder
     )
     has_own_template = is_scripted_chat and (folder / "chat_template.jinja").exists()  # the script may have set it
     if _may_chat(manifest) or is_scripted_chat:
         with contextlib.suppress(DataError):  # the model is complete without it
-            if text := modelfile_text(folder if has_own_template else assets / "tokenizer"):
+            if text := modelfile_text(folder if has_own_template else assets / "tokenizer", prompting):
                 (folder / "Modelfile").write_bytes(text.encode())
 
 

@@ -14,7 +14,7 @@ from geo_diloco.manifest import LoraSpec, ModelSpec, RunManifest
 from geo_diloco.node.resources import estimates
 from geo_diloco.node.resources.fitting import RESERVE_BYTES
 from geo_diloco.numerics.fragments import named_trainable
-from geo_diloco.tools.admin import chat
+from geo_diloco.tools.answers.models import ChatOpener
 from geo_diloco.training.lifecycle.memory import is_placeholder
 from geo_diloco.training.loop import builtin as loop
 from geo_diloco.training.loop.loss_scaling import LoopPrecision
@@ -234,7 +234,7 @@ def test_chat_streams_a_model_that_does_not_fit(tmp_path, monkeypatch):
     log = Mock()
 
     def answer():
-        model = chat.ChatOpener("cpu", tmp_path, log).open(str(tmp_path / "model"), with_base=False)["model"]
+        model = ChatOpener("cpu", tmp_path, log).find(str(tmp_path / "model"), with_base=False).load()["model"]
         tokens = model.model.generate(TOKENS[1:2], max_new_tokens=5, do_sample=False, pad_token_id=0)
         return tokens.tolist(), is_streamed(model.model)
 

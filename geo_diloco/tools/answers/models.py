@@ -1,12 +1,14 @@
-"""Open an export, an adapter, a hub model or a run for `geo-diloco chat`, with its base if that is wanted."""
+"""Open an export, an adapter, a hub model or a run, with its base if that is wanted."""
 
 from __future__ import annotations
 
 import json
 import os
 import re
+from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -15,21 +17,39 @@ import torch
 from geo_diloco.common.observability import EventLog
 from geo_diloco.errors import ConfigError, ModelError, RunDirError
 from geo_diloco.manifest import ModelSpec, RunManifest
+from geo_diloco.node.folder.prompting import read_prompting
 from geo_diloco.node.folder.rundir import RunDir, read_manifest
 from geo_diloco.node.machine.hardware import likely_device
 from geo_diloco.node.resources.fitting import fit_generation
 from geo_diloco.node.startup.consent import is_trusted
-from geo_diloco.tools.admin.export import export, weights_of
+from geo_diloco.tools.admin.export import ExportChoices, weights_of, write_export
 from geo_diloco.tools.admin.runs import find_run
+from geo_diloco.tools.admin.weights import StoredWeights
+from geo_diloco.training.chat.prompting import Prompting
 from geo_diloco.training.models.base_files import write_tokenizer_files
 from geo_diloco.training.models.base_weights import is_large_base, stored_precision
 from geo_diloco.training.models.builder import build_model
 from geo_diloco.training.models.conversation import ChatModel, fit_embeddings, load_placed, with_adapter
 from geo_diloco.training.models.frozen import Placement
-from geo_diloco.training.models.hub import is_hub_name, with_config
+from geo_diloco.training.models.hub import find_file, is_hub_name, with_config
 from geo_diloco.training.models.tokenizer_files import has_tokenizer, open_tokenizer
 
 ADAPTER_CONFIG = "adapter_config.json"
+
+
+@dataclass(frozen=True)
+class FoundModel:
+    """A model whose weights are not loaded yet."""
+
+    prompting: Prompting
+    names: tuple[str, ...]
+    opener: Callable[[], dict[str, ChatModel]]
+
+    def load(self, system: str | None = None) -> dict[str, ChatModel]:
+        """Return the "model", after its "base" if that is wanted. `system` replaces the trained system turn."""
+        prompting = self.prompting if system is None else self.prompting.model_copy(update={"system": system})
+        models = self.opener()
+        return {name: replace(models[name], prompting=prompting) for name in self.names}
 
 
 class ChatOpener:
@@ -40,38 +60,38 @@ class ChatOpener:
         self._scratch = scratch
         self._log = log
 
-    def open(self, source: str, *, with_base: bool) -> dict[str, ChatModel]:
-        """Return the "model", after its "base" if that is wanted. Raises UserError."""
+    def find(self, source: str, *, with_base: bool) -> FoundModel:
+        """Find out what a source is, and how it was asked in training. Raises UserError."""
         folder = Path(os.path.expanduser(source))
+        names = ("base", "model") if with_base else ("model",)
         is_invite = bool(re.match(r"\s*(gd\d+-|env:)", source)) or folder.is_file()
         if is_invite or RunDir(folder).manifest.exists():
-            models = self._open_run(source, with_base=with_base)
-        elif (folder / ADAPTER_CONFIG).exists():
-            models = self._open_adapter(folder)
-        elif (folder / "config.json").exists() or (not folder.exists() and is_hub_name(source) and "/" in source):
-            models = self._open_whole(source, with_base=with_base)
-        else:
-            raise ConfigError(
-                f"{source[:200]} is no model, adapter or run; `geo-diloco runs` lists this machine's runs"
-            )
-        return models if with_base else {"model": models["model"]}
+            weights = weights_of(source, RunDir(self._scratch / "download"), self._log)
+            prompting = read_prompting(read_manifest(weights.folder), weights.folder.assets)
+            return FoundModel(prompting, names, partial(self._open_run, weights, with_base=with_base))
+        if (folder / ADAPTER_CONFIG).exists():
+            return FoundModel(_prompting_of(source), names, partial(self._open_adapter, folder))
+        if (folder / "config.json").exists() or (not folder.exists() and is_hub_name(source) and "/" in source):
+            return FoundModel(_prompting_of(source), names, partial(self._open_whole, source, with_base=with_base))
+        raise ConfigError(f"{source[:200]} is no model, adapter or run; `geo-diloco runs` lists this machine's runs")
 
-    def _open_run(self, source: str, *, with_base: bool) -> dict[str, ChatModel]:
-        weights = weights_of(source, RunDir(self._scratch / "download"), self._log)
+    def _open_run(self, weights: StoredWeights, *, with_base: bool) -> dict[str, ChatModel]:
         manifest = read_manifest(weights.folder)
         spec = manifest.model
         is_generative = spec.architecture is None or spec.architecture.endswith(("ForCausalLM", "LMHeadModel"))
         if spec.factory is not None or not is_generative or manifest.data.tokenizer == "bytes":
             raise ModelError("this run's model is no language model with a tokenizer; `export` it, and read its README")
         if not weights.is_final:
-            self._log.note("chat", f"this is commit {weights.commit}, and not known to be the run's final model")
+            self._log.note("model", f"this is the model so far (commit {weights.commit}); the run may not be finished")
         if spec.lora is None or spec.lora.adapter is not None or spec.architecture is not None:
             dtype = (
                 str(stored_precision(spec)).removeprefix("torch.")
                 if is_large_base(weights.folder.assets)
                 else "float32"
             )
-            exported = export(weights.folder.root, self._scratch / "model", dtype=dtype, merge=spec.lora is not None)
+            exported = self._scratch / "model"
+            choices = ExportChoices(dtype, merge=spec.lora is not None)
+            write_export(weights.folder.root, exported, choices, (), EventLog(), is_kept=False)
             return self._open_whole(str(exported), with_base=with_base, run=(manifest, weights.folder))
         placement, is_compact = self._fit(spec)
         model: Any = build_model(spec, assets=weights.folder.assets, placement=placement).to(self._device)
@@ -120,16 +140,38 @@ def _tokenizer_of(spec: ModelSpec) -> Any:
     return open_tokenizer(str(spec.pretrained), spec.revision)
 
 
+def _facts_of(name: str) -> dict[str, Any]:
+    """Return the content of an export's `geo_diloco.json`, also on the hub. Other models have none."""
+    path = find_file(ModelSpec(pretrained=name), "geo_diloco.json")
+    return {} if path is None else _read_json(path)
+
+
+def _run_of(facts: dict[str, Any]) -> tuple[RunManifest, RunDir] | None:
+    with suppress(RunDirError):
+        if "run" in facts:
+            folder = RunDir(find_run(str(facts["run"])).folders[0].path)
+            return read_manifest(folder), folder
+    return None
+
+
+def _prompting_of(name: str) -> Prompting:
+    """Return how an export was asked in training. For one from before 0.13.0, only its run knows."""
+    facts = _facts_of(name)
+    if "prompting" not in facts and (run := _run_of(facts)) is not None:
+        return read_prompting(run[0], run[1].assets)
+    try:
+        return Prompting.of_facts(facts)
+    except ValueError as error:
+        problem = f'{name}: "prompting" in geo_diloco.json is malformed'
+        raise ModelError(problem, remedy="remove that key, or export the model again") from error
+
+
 def _base_of(name: str, run: tuple[RunManifest, RunDir] | None) -> ModelSpec:
     """Return the model that an export began with. An export names only one on the hub, and its run names any."""
-    path = Path(os.path.expanduser(name), "geo_diloco.json")
-    facts = _read_json(path) if path.exists() else {}
+    facts = _facts_of(name)
     if "base_model" in facts:
         return ModelSpec(pretrained=str(facts["base_model"]), revision=facts.get("base_revision"))
-    with suppress(RunDirError):
-        if run is None and "run" in facts:
-            folder = RunDir(find_run(str(facts["run"])).folders[0].path)
-            run = read_manifest(folder), folder
+    run = run or _run_of(facts)
     if run is not None and run[0].model.pretrained is not None and is_trusted(run[0].run_id(), run[1]):
         return ModelSpec(pretrained=run[0].model.pretrained)
     raise ConfigError(

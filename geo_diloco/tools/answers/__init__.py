@@ -1,0 +1,1 @@
+"""Ask a finished model, for `chat` and `evaluate`."""
