@@ -177,7 +177,7 @@ def join_group(invite: GroupInvite, settings: PeerConfig, for_runs: Mapping[str,
     from geo_diloco.common.observability import printable
     from geo_diloco.groups.member import serve_group
     from geo_diloco.groups.membership import MemberFolder
-    from geo_diloco.groups.site import TorchrunNode, follow_first_node, node_of_one_learner
+    from geo_diloco.groups.site import TorchrunNode, follow_first_node, leave_with_torchrun, node_of_one_learner
 
     def tell(text: str) -> None:
         say(printable(text), err=True)
@@ -192,6 +192,8 @@ def join_group(invite: GroupInvite, settings: PeerConfig, for_runs: Mapping[str,
     if launched is not None and at_login:
         raise ConfigError("--at-login can't start torchrun; leave it out, and start this command from your scheduler")
     node = node_of_one_learner(settings, launched)
+    if launched is not None:
+        leave_with_torchrun()
     if node is not None and node.index > 0:
         follow_first_node(node, membership, tell)
     else:

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import _thread
 import json
 import os
+import signal
+import threading
 import time
 from collections.abc import Callable
 from dataclasses import asdict, dataclass, replace
@@ -25,6 +28,7 @@ if TYPE_CHECKING:
 STRAGGLER_S = 10.0
 """How long ranks may outlive the first of them that has ended."""
 POLL_S = 0.1
+LAUNCHER_POLL_S = 1.0
 _SHARED_LIMITS = {"max_memory": LIMIT_MIN, "max_up": RATE_MIN, "max_down": RATE_MIN}
 """With the lowest value of each."""
 _RANK_VARIABLES = ("RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE")
@@ -198,6 +202,18 @@ class RankLearners(PeerProcess):
         if self._give_up_at and time.monotonic() > self._give_up_at:
             self.kill()
         return None
+
+
+def leave_with_torchrun() -> None:
+    """Stop this process as SIGTERM does once its launcher is gone. A torchrun that is killed stops no worker."""
+    launcher = os.getppid()
+
+    def watch() -> None:
+        while os.getppid() == launcher:
+            time.sleep(LAUNCHER_POLL_S)
+        _thread.interrupt_main(signal.SIGTERM)
+
+    threading.Thread(target=watch, name="geo_diloco launcher", daemon=True).start()
 
 
 def start_learners(config: PeerConfig, on_output: Callable[[str], None], node: TorchrunNode | None) -> PeerProcess:

@@ -6,6 +6,7 @@ import signal
 
 import pytest
 
+from geo_diloco.node.folder.rundir import is_held
 from geo_diloco.runtime.storage.chain import read_log, winning_chain
 from tests.integration.groups.test_group_life import FIRST, base_of, with_machines
 from tests.journeys import checks
@@ -93,4 +94,12 @@ def test_a_site_of_two_nodes_takes_over_a_pretraining_run_and_its_extension(tmp_
         assert run.members()[site]["device"] == "2 x cpu"
         run.stop_member(site)
         assert run.ended("node") == 0
+
+        run.start_member(site, job=("--nproc-per-node=1", f"--master-port={free_port()}"))
+        run.wait_waiting([site])
+        (membership,) = run.state_of(site).glob("memberships/*/")
+        assert is_held(membership)
+        run.may_fail = {site}
+        run.processes[site].kill()
+        run.wait(lambda: not is_held(membership), "the member to follow its torchrun")
         checks.no_traceback(run)
