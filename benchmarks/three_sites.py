@@ -92,7 +92,10 @@ class Group:
 
     def healthy_syncer(self) -> tuple[str, int] | None:
         """Return the syncer's site and term, once all servers are electors and all learners are connected."""
-        for site, status in self.statuses().items():
+        statuses = self.statuses()
+        if len(statuses) < len(SITES) or len({each["term"] for each in statuses.values()}) > 1:
+            return None  # a site that was cut off may not know its successor yet
+        for site, status in statuses.items():
             if status.get("role") != "syncer" or not status["commits"]:
                 continue
             servers = [each for each in status["election"]["electors"] if each["here"] and each["address"]]
