@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from geo_diloco.cli.options import answer, say
+from geo_diloco.cli.wrapping import wrapped
 from geo_diloco.common.machine_settings import flag_of
 from geo_diloco.errors import ConfigError
 from geo_diloco.system import quote, raise_on_signals
@@ -65,7 +66,7 @@ def result_lines(status: RunStatus) -> list[str]:
 
     report = report_of(status)
     lines = [loss_trend(status).text] if report is None else report_lines(report)
-    return ["", *map(printable, [*lines, *setback_lines(status.setbacks)]), ""]
+    return ["", *(wrapped(printable(line)) for line in [*lines, *setback_lines(status.setbacks)]), ""]
 
 
 def serve_to_group(source: Path, group: str, settings: PeerConfig, *, detach: bool, is_extension: bool = False) -> None:

@@ -7,6 +7,7 @@ import sys
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 
 from rich.console import Console, Group, RenderableType
 from rich.live import Live
@@ -15,8 +16,9 @@ from rich.table import Table
 from rich.text import Text
 
 from geo_diloco.cli.options import say
+from geo_diloco.cli.wrapping import wrapped
 from geo_diloco.common.observability import printable
-from geo_diloco.groups.runs.progress import GroupForecast, MachineProgress, RunProgress
+from geo_diloco.groups.runs.progress import Countdown, GroupForecast, MachineProgress, RunProgress
 from geo_diloco.monitoring.outlook import duration_text, rate_text
 
 LINE_EVERY_S = 15.0
@@ -33,14 +35,17 @@ class RunView:
         self._facts: set[str] = set()
         self._phase = ""
         self._said_at = 0.0
+        self._said_figures: list[str] = []
+        self._countdown = Countdown()
         self._forecast_at: float | None = None
 
     def say(self, text: str) -> None:
         """Print a line above the view. Any thread may call this."""
+        text = wrapped(printable(text), err=True)
         if (live := self._live) is None:
-            say(printable(text), err=True)
+            say(text, err=True)
         else:
-            live.console.print(Text(printable(text)), soft_wrap=True)
+            live.console.print(Text(text), soft_wrap=True)
 
     @contextmanager
     def showing(self) -> Iterator[None]:
@@ -54,6 +59,8 @@ class RunView:
                 self._live = None
 
     def show(self, progress: RunProgress) -> None:
+        if progress.loss is not None and progress.share < 1:
+            progress = replace(progress, left_s=self._countdown.update(progress.left_s, time.monotonic()))
         if progress.forecast is not None:
             self._say_forecast(progress.forecast)
         if self._live is not None:
@@ -67,10 +74,12 @@ class RunView:
                 self.say(f"  {text}")
         self._facts = set(facts)
         is_due = progress.share > 0 and time.monotonic() - self._said_at >= LINE_EVERY_S
-        if is_due or progress.phase != self._phase:
+        figures = _figures(replace(progress, left_s=None)) + _heldout_figures(progress)
+        if (is_due and figures != self._said_figures) or progress.phase != self._phase:
+            self._said_figures = figures
             self._phase = progress.phase
             self._said_at = time.monotonic()
-            self.say(", ".join([progress.phase, *_figures(progress)]))
+            self.say(", ".join([progress.phase, *_figures(progress), *_heldout_figures(progress)]))
 
     def _say_forecast(self, forecast: GroupForecast) -> None:
         if self._forecast_at is None:
@@ -90,7 +99,8 @@ def screen(progress: RunProgress) -> RenderableType:
         cells = f"  {each.name}", each.device, _state_text(each, with_rate=True)
         machines.add_row(*(Text(printable(cell)) for cell in cells))
     problem = [Text(printable(progress.problem.cause), "yellow")] if progress.problem else []
-    return Group(heading, machines, *problem)
+    heldout = [Text(f"  {each}") for each in _heldout_figures(progress)]
+    return Group(heading, *heldout, machines, *problem)
 
 
 def forecast_lines(forecast: GroupForecast) -> list[str]:
@@ -108,11 +118,17 @@ def _figures(progress: RunProgress) -> list[str]:
     figures = [f"{progress.share:.0%}"] if progress.share else []
     if progress.loss is not None:
         figures.append(f"loss {progress.loss:.3f}")
-    if progress.heldout:
-        figures.append(f"held-out {progress.heldout[-1]:.3f}{' at first' * (len(progress.heldout) == 1)}")
     if progress.left_s is not None:
         figures.append(f"{duration_text(progress.left_s)} left")
     return figures
+
+
+def _heldout_figures(progress: RunProgress) -> list[str]:
+    if not progress.heldout:
+        return []
+    when = " before training" * (len(progress.heldout) == 1)
+    exact = f"{progress.exact.share:.0%} exactly right, " if progress.exact else ""
+    return [f"on held-out data{when}: {exact}loss {progress.heldout[-1]:.3f}"]
 
 
 def _machine_text(machine: MachineProgress) -> str:

@@ -107,6 +107,8 @@ def _result_text(run: dict[str, Any], found: list[dict[str, Any]], sets: list[st
     if run["heldout_loss"] is None:
         return ", ".join(f"{name} {value:.4g}" for name, value in run["reported"].items())
     text = f"loss {run['heldout_loss']:.3f}"
+    if run["exact_match"] is not None:
+        text = f"{run['exact_match']:.0%} of {run['exact_match_rows']:,} right, {text}"
     if run["heldout_rows"] is None:
         return text
     alike = [each["heldout_loss"] for each in found if each["heldout_rows"] == run["heldout_rows"]]

@@ -9,7 +9,16 @@ from dataclasses import dataclass, replace
 from typing import Literal, get_args
 
 from geo_diloco.common.observability import printable
-from geo_diloco.monitoring.outlook import Failover, Trend, duration_text, failover, loss_trend, rate_text, time_left
+from geo_diloco.monitoring.outlook import (
+    Failover,
+    Trend,
+    duration_text,
+    exact_text,
+    failover,
+    loss_trend,
+    rate_text,
+    time_left,
+)
 from geo_diloco.monitoring.problems import (
     REMEDIES,
     Problem,
@@ -114,6 +123,8 @@ def _assess(status: RunStatus) -> Health:
     problems.sort(key=lambda each: get_args(Severity).index(each.severity))
     is_troubled = bool(problems) and not status.finished
     state, summary = (problems[0].severity, problems[0].cause) if is_troubled else _normal_state(status)
+    if not status.finished and (exact := exact_text(status)):  # a finished run has it in its report
+        trend = replace(trend, text=f"{exact} {trend.text}")
     eta_s, eta_text = time_left(status, is_stalled=state == "stalled")
     return Health(state, summary, tuple(problems), trend, eta_s, eta_text, failover(status))
 

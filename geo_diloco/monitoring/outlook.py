@@ -8,9 +8,11 @@ from statistics import median
 from typing import Literal
 
 from geo_diloco.common.observability import printable
+from geo_diloco.common.scoring import interval_text
 from geo_diloco.common.wording import text_of
 from geo_diloco.protocol.metrics import NAME_CHARACTERS_MAX, cost_trend
 from geo_diloco.protocol.reasons import Why
+from geo_diloco.runtime.wire.samples import ExactScore
 from geo_diloco.runtime.wire.status import ElectionInfo, ReportedInfo, RunStatus, SetbacksInfo
 
 IMPROVING = 0.001
@@ -67,6 +69,29 @@ def sequences_amended_at(status: RunStatus) -> int:
     """Return the entry that last changed the held-out sequences, or 0. Earlier losses are not comparable."""
     rule = status.rules.get("sequences")
     return 0 if rule is None else rule.amended_at or 0
+
+
+def exact_scores(status: RunStatus) -> list[ExactScore]:
+    """Return the scores on the current held-out rows, without those of weights that a rollback has discarded."""
+    scores = status.samples.scores if status.samples else []
+    since = min((commits for seq, commits, _, _ in status.curve if seq >= status.rollback), default=math.inf)
+    current = [each for each in scores if not status.rollback or each.commit == 0 or each.commit >= since]
+    return [each for each in current if each.rows == current[-1].rows]
+
+
+def exact_text(status: RunStatus) -> str:
+    """Say in a sentence how many held-out answers were exactly right at the newest measurement, if they are short."""
+    scores = exact_scores(status)
+    if not scores:
+        return ""
+    first = scores[0]
+    newest = scores[-1]
+    share = f"{newest.share:.0%} of {newest.rows:,} held-out row{'s' * (newest.rows != 1)} exactly right"
+    share += f" ({interval_text(newest.right, newest.rows)})"
+    if newest.commit == 0:
+        return f"Before training, the model got {share}."
+    before = f", against {first.share:.0%} before training" if first.commit == 0 else ""
+    return f"The model gets {share}{before}."
 
 
 def loss_trend(status: RunStatus) -> Trend:

@@ -47,7 +47,7 @@ from geo_diloco.runtime.server.app import HttpServer
 from geo_diloco.runtime.server.responses import Refusal
 from geo_diloco.runtime.transfer.context import TransferContext
 from geo_diloco.runtime.wire.releases import RunFeature, newest_feature
-from geo_diloco.runtime.wire.samples import SampledAnswers, SamplesInfo
+from geo_diloco.runtime.wire.samples import ExactScore, SampledAnswers, SamplesInfo
 from geo_diloco.runtime.wire.signed import Order, Signed, open_amendment
 from geo_diloco.runtime.wire.status import build_status, epoch_of
 from geo_diloco.version import __version__
@@ -333,11 +333,14 @@ class Endpoints:
                 raise Refusal(507, "disk-full", "the description can't be stored") from exc
         return store.parts
 
-    def sampled(self, answers: SampledAnswers, author: PeerId | None) -> None:
+    def sampled(self, answers: SampledAnswers | ExactScore, author: PeerId | None) -> None:
         request = self._node.core.evaluation_request_of(author) if self.has_begun and author is not None else None
-        if request is None or request.commits != answers.commits:
+        commit = answers.commit if isinstance(answers, ExactScore) else answers.commits
+        if request is None or request.commits != commit:
             raise Refusal(403, "not-asked", "the syncer has not asked this peer to measure that commit")
-        if self.evaluation.answers.lacks_sample(answers.commits):
+        if isinstance(answers, ExactScore):
+            self.evaluation.answers.keep_score(answers)
+        elif self.evaluation.answers.lacks_sample(commit):
             self.evaluation.answers.keep(answers)
 
     @property

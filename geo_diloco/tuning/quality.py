@@ -11,7 +11,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 from math import sqrt
 
-from geo_diloco.manifest import RunRules
+from geo_diloco.manifest import LoraSpec, RunRules
 from geo_diloco.protocol.plan import FleetPlan
 from geo_diloco.tuning.schedule import codec_cost
 from geo_diloco.tuning.sharing import GAIN_LEARNERS_MAX, MERGES_ENOUGH, total_steps
@@ -31,6 +31,7 @@ ADAPTER_RATE_STEPS = 100
 falls with their square root.
 """
 ADAPTER_RATE_MIN = 4e-4
+RANK_FACTOR_MAX = 2.0
 LARGE_PARAMETERS = 10_000_000
 LARGE_ADAPTER_RATE = 1e-3
 """The highest rate for a base of `LARGE_PARAMETERS` or more, which has more knowledge to lose."""
@@ -99,6 +100,11 @@ def adapter_rate(steps: float, parameters: int) -> float:
     rate = ADAPTER_RATE * sqrt(ADAPTER_RATE_STEPS / max(1.0, steps))
     highest = LARGE_ADAPTER_RATE if parameters >= LARGE_PARAMETERS else ADAPTER_RATE
     return min(highest, max(ADAPTER_RATE_MIN, rate))
+
+
+def rank_factor(lora: LoraSpec) -> float:
+    """Return the factor on an adapter's rate. At one scale, a step moves the weights further if the rank is higher."""
+    return min(RANK_FACTOR_MAX, sqrt(LoraSpec.rank / lora.rank))
 
 
 def rate_factor(token_factor: float) -> float:

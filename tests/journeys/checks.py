@@ -164,30 +164,27 @@ def reported_loss_is_true(run, status, export):
 
 
 def report_raises_no_alarm(run, status):
-    """Every journey learns its task, so a fine-tune's report must say to keep the model."""
+    """Every journey learns its task, so its losses must raise no alarm. But no model can know most of its answers."""
     report = report_of(RunStatus.model_validate(status))
     is_served_by_release = run.syncer != "founder" and run.journey.machine.release  # which has no reports
     is_fine_tune = not (run.journey.training.is_from_scratch or run.journey.data.is_script)
     if run.journey.data.stays_on_site or not is_fine_tune or is_served_by_release:
         assert report is None
         return
-    assert report.verdict == "good", report
-    is_doubtful = False
-    if run.journey.data.is_chat:
+    journey = run.journey
+    by_loss = status["samples"] | {"scores": [], "continues_fine_tune": False}
+    assert report_of(RunStatus.model_validate(status | {"samples": by_loss})).verdict == "good", report
+    if journey.data.is_chat:  # an answer's first word is chance
+        assert report.verdict == "undertrained", report
+        assert "before training" in report.facts[0] or (journey.midway.needs_standby and "exactly" in report.facts[0])
         assert report.examples
         assert all(each.expected and each.after for each in report.examples), report
-        is_doubtful = not any(_recites(each) for each in report.examples)  # an answer's first word is chance
-    verdict = "Keep this model only if you like its answers." if is_doubtful else "Keep this model."
-    assert report.summary.startswith(verdict), report
-    if run.journey.network.is_group:
-        assert f"Verdict: {verdict}" in run.log(run.founder)
+    else:
+        assert report.verdict == ("uncertain" if journey.training.continues_adapter else "good"), report
+    if journey.network.is_group:
+        assert f"Verdict: {report.summary}" in run.log(run.founder)
     elif run.syncer != "founder":
-        assert f"report: Verdict: {verdict}" in run.log(run.syncer)
-
-
-def _recites(example):
-    right = example.expected.strip()
-    return right.startswith(example.after.strip()[: len(right)])
+        assert f"report: Verdict: {report.summary}" in run.log(run.syncer)
 
 
 def budget_suits_the_fleet(run, status):

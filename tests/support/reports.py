@@ -11,12 +11,16 @@ def general_answers(right):
     }
 
 
-def finished_status(losses, *, training=None, known=12, kept=12, text="Hello", **samples):
-    """`losses` are spread evenly over three epochs. `text` is the prompt and each answer."""
+def finished_status(losses, *, training=None, known=12, kept=12, text="Hello", right=(), **samples):
+    """`losses` are spread evenly over three epochs. `text` is the prompt and each answer.
+
+    `right` has the exact answers of 100, for each loss.
+    """
     commits = len(losses) - 1
     before = {"commits": 0, "answers": [f"before {text}"], "ends": [False], "general": general_answers(known)}
     after = {"commits": commits, "answers": [f"after {text}"], "ends": [True], "general": general_answers(kept)}
     rows = {"rows_id": "ab", "num_rows": 50, "is_chat": True, "prompts": [text], "expected": [f"right {text}"]}
+    rows["scores"] = [{"commit": number, "right": each, "rows": 100} for number, each in enumerate(right)]
     return RunStatus.model_validate(
         {
             "run": "ab" * 20,

@@ -30,6 +30,7 @@ def status_text(raw: Mapping[str, Any], *, verbose: bool = True) -> str:
 
 def status_lines(status: RunStatus, *, verbose: bool = True) -> list[str]:
     """Return the title, the verdict and the details. Raises RemoteProtocolError for numbers that are out of range."""
+    from geo_diloco.cli.wrapping import wrapped
     from geo_diloco.common.observability import printable
     from geo_diloco.monitoring.health import assess
     from geo_diloco.monitoring.report import report_lines, report_of
@@ -39,7 +40,7 @@ def status_lines(status: RunStatus, *, verbose: bool = True) -> list[str]:
     except OverflowError as exc:
         raise RemoteProtocolError(f"the response is not a run's status: {exc}") from exc
     report = report_of(status)
-    judgement = [] if report is None else ["", *map(printable, report_lines(report))]
+    judgement = [] if report is None else ["", *(wrapped(printable(line)) for line in report_lines(report))]
     return [title, *verdict_lines(assess(status)), "", *details, *judgement]
 
 

@@ -94,7 +94,7 @@ class OwnLearner:
 class GroupCrew:
     """Gives each member its own invites to one run, revokes them with its rights, and records what it contributes."""
 
-    def __init__(self, host: GroupHost, run_dir: Path, manifest: RunManifest, title: str) -> None:
+    def __init__(self, host: GroupHost, run_dir: Path, manifest: RunManifest) -> None:
         from geo_diloco.training.models.base_weights import base_assets
 
         self._host = host
@@ -109,7 +109,7 @@ class GroupCrew:
         self._is_unconfirmed = False
         bases = {asset.digest: asset.size for asset in base_assets(manifest)[:BASES_MAX]}
         stage = GroupStage.FINISHED if self.has_result else GroupStage.GATHERING
-        host.announce(stage=stage, run=self.run, title=title, bases=bases)
+        host.announce(stage=stage, run=self.run, title=manifest.name, bases=bases)
 
     @property
     def has_result(self) -> bool:

@@ -7,9 +7,12 @@ from dataclasses import dataclass
 from statistics import fmean, median
 
 from geo_diloco.monitoring.health import Problem, assess
+from geo_diloco.monitoring.outlook import exact_scores
+from geo_diloco.runtime.wire.samples import ExactScore
 from geo_diloco.runtime.wire.status import RunStatus
 
 SHARE_MAX = 0.99
+SMOOTHING_S = 60.0
 FORECAST_STEPS = 10
 """After this many steps, learners have warmed up and chosen the size of their steps."""
 _SHOWN_BY_MACHINES = ("starting", "no_learners", "below_quorum", "learners_paused", "new_syncer")
@@ -47,10 +50,38 @@ class RunProgress:
     loss: float | None = None
     """The learners' recent training loss."""
     heldout: Sequence[float] = ()
+    exact: ExactScore | None = None
     left_s: float | None = None
     machines: Sequence[MachineProgress] = ()
     problem: Problem | None = None
     forecast: GroupForecast | None = None
+
+
+class Countdown:
+    """Smooths the time left. A learner's speed seems to fall between its reports, and to jump at each."""
+
+    def __init__(self) -> None:
+        self._left_s: float | None = None
+        self._began_at = 0.0
+        self._updated_at = 0.0
+
+    def update(self, estimate_s: float | None, now: float) -> float | None:
+        """Count down with the clock, and move towards the estimate. Without one, the last value stays for a while."""
+        passed_s = now - self._updated_at
+        if passed_s > SMOOTHING_S:
+            self._left_s = None
+        if estimate_s is None:
+            return self._left_s
+        self._updated_at = now
+        if self._left_s is None:
+            self._began_at = now
+            self._left_s = estimate_s
+            return estimate_s
+        expected_s = max(0.0, self._left_s - passed_s)
+        window_s = min(SMOOTHING_S, (now - self._began_at) / 3, expected_s / 2)  # the first steps are slow
+        weight = passed_s / max(passed_s, window_s, 1.0)
+        self._left_s = expected_s + weight * (estimate_s - expected_s)
+        return self._left_s
 
 
 def training_progress(status: RunStatus, machines: Sequence[MachineProgress]) -> RunProgress:
@@ -67,6 +98,7 @@ def training_progress(status: RunStatus, machines: Sequence[MachineProgress]) ->
         share=1.0 if is_closing else min(share, SHARE_MAX),
         loss=fmean(losses) if losses else None,
         heldout=[loss for _, loss, _ in status.heldout],
+        exact=next(reversed(exact_scores(status)), None),
         left_s=(1 - share) * budget / rate if rate and budget and not is_closing else None,
         machines=machines,
         problem=next((each for each in assess(status).problems if each.code not in _SHOWN_BY_MACHINES), None),

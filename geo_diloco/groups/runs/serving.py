@@ -110,7 +110,7 @@ class ServedRun:
             source = _for_group(source)
         with ExitStack() as stack:
             founder = stack.enter_context(Founder(source, self._founder_config(), quiet=False))
-            self._open(founder, title, stack)
+            self._open(founder, stack)
             try:
                 while not founder.is_finished:
                     show(self._follow(founder))
@@ -155,7 +155,7 @@ class ServedRun:
             settings["contacts"] = tuple(record.standby_addresses())
         return peer_config_from({"log_level": "warning"} | settings | {"dht_host": NO_HOST})
 
-    def _open(self, founder: Founder, title: str, stack: ExitStack) -> None:
+    def _open(self, founder: Founder, stack: ExitStack) -> None:
         self.folder = founder.run_dir
         self._run = founder.info.run
         self._pending.begin(founder.run_dir)
@@ -163,7 +163,7 @@ class ServedRun:
             return
         record_group(founder.run_dir, host.folder.name)
         host.wait_roll_call()
-        self._crew = GroupCrew(host, founder.run_dir, read_manifest(RunDir(founder.run_dir)), title)
+        self._crew = GroupCrew(host, founder.run_dir, read_manifest(RunDir(founder.run_dir)))
         self._succession = stack.enter_context(closing(Succession(founder, self._crew, host.folder.name, self._say)))
         if self._own is not None and not self._has_own_gpu() and self._has_member_gpu():
             self._own.why_idle = "leaves the training to the GPUs"

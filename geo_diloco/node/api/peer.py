@@ -9,7 +9,7 @@ a learner exists, the signal raises SystemExit.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence, Sized
+from collections.abc import Callable, Iterator, Sized
 from functools import wraps
 from pathlib import Path
 from types import TracebackType
@@ -40,7 +40,8 @@ from geo_diloco.numerics.fragments import Layout
 from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.training.chat.batch import Batch, as_batch, model_inputs
 from geo_diloco.training.chat.isolation import disable_cache
-from geo_diloco.training.evaluation.samples import sample_answers
+from geo_diloco.training.evaluation.heldout import Evaluator
+from geo_diloco.training.evaluation.samples import ReportSampler
 from geo_diloco.training.integrations.dataset import PeerDataset
 from geo_diloco.training.integrations.fingerprint import describe_data
 from geo_diloco.training.integrations.hooks import LossGetter, StepHooks, TrainingFinished, unwrap_optimizers
@@ -641,9 +642,13 @@ class Peer:
         """Implements `EvaluatingPeer`."""
         return self._reader.heldout(count)
 
-    def _sample_answers(self, model: nn.Module, batches: Sequence[Batch], commits: int) -> None:
+    def _report_sampler(self, evaluator: Evaluator) -> ReportSampler:
         """Implements `EvaluatingPeer`."""
-        self._session.send_samples({"commits": commits, **sample_answers(model, self.manifest, self._assets, batches)})
+        return ReportSampler(self.manifest, self._assets, evaluator)
+
+    def _send_samples(self, fields: dict[str, Any]) -> None:
+        """Implements `EvaluatingPeer`."""
+        self._session.send_samples(fields)
 
     def _planned_batches(self) -> Iterator[Batch]:
         """Implements `TrainingPeer`. Scripts get only whole sequences, since they may rely on the shape."""

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import os
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from pathlib import Path
 from typing import Any
 
 from geo_diloco.node.context import NodeContext
@@ -12,9 +14,9 @@ from geo_diloco.node.folder.corpus_summary import read_summary
 from geo_diloco.node.folder.samples import read_samples, write_samples
 from geo_diloco.node.handlers.evaluation_model import EvaluationModel, ForwardInterrupted
 from geo_diloco.runtime.storage.archive import SnapshotArchive, best_snapshot
-from geo_diloco.runtime.wire.samples import SampledAnswers, SamplesInfo
+from geo_diloco.runtime.wire.samples import ExactScore, SampledAnswers, SamplesInfo
 from geo_diloco.runtime.wire.status import AnswersInfo
-from geo_diloco.training.evaluation.samples import describe_heldout, generate_answers, has_report, sample_answers
+from geo_diloco.training.evaluation.samples import generate_answers, has_report
 from geo_diloco.training.models.hub import one_line
 
 ANSWERS_KEPT = 4
@@ -28,7 +30,7 @@ class AnswerKeeper:
         self._ctx = ctx
         self.answers = earlier[-ANSWERS_KEPT:]
         self.samples = read_samples(ctx.run_dir)
-        self._changing = threading.Lock()
+        self._changing = threading.RLock()
 
     def answer_prompts(self, model: EvaluationModel, commit: int) -> None:
         manifest = self._ctx.manifest
@@ -56,11 +58,11 @@ class AnswerKeeper:
         return lora is not None and lora.adapter is None
 
     def sample(self, model: EvaluationModel, commit: int) -> None:
-        ctx = self._ctx
-
         def answer(commits: int) -> None:
-            found = sample_answers(module, ctx.manifest, ctx.run_dir.assets, model.evaluator.batches())
-            self.keep(SampledAnswers(commits=commits, **found))
+            is_scored = self.samples is not None and any(each.commit == commits for each in self.samples.scores)
+            if model.sampler.rows.scored and not is_scored and model.loss(model.evaluator.measure) is not None:
+                self.score(model, commits)  # an earlier syncer has measured that loss
+            self.keep(SampledAnswers(**model.sampler.answers(module, commits)))
 
         module: Any = model.module
         with self._reporting_failure("the report's prompts can't be answered"):
@@ -69,6 +71,20 @@ class AnswerKeeper:
             if self.lacks_sample(0) and self.keeps_base:
                 with module.disable_adapter():
                     answer(0)
+
+    def score(self, model: EvaluationModel, commit: int) -> None:
+        """Count the exact answers of the measurement that has just ended."""
+        with self._reporting_failure("the held-out answers can't be counted"):
+            if found := model.sampler.score(commit):
+                self.keep_score(ExactScore(**found))
+
+    def keep_score(self, score: ExactScore) -> None:
+        with self._changing:
+            self._change({"scores": (self.samples or SamplesInfo()).with_scores([score]).scores})
+
+    @property
+    def has_rows(self) -> bool:
+        return self.samples is not None and self.samples.num_rows > 0
 
     def keep(self, answers: SampledAnswers) -> None:
         self._change({"after" if answers.commits else "before": answers})
@@ -81,11 +97,19 @@ class AnswerKeeper:
         facts: dict[str, Any] = {
             "is_chat": ctx.manifest.data.chat is not None,
             "has_adapter": ctx.manifest.model.lora is not None,
-            "repeated_answers": read_summary(ctx.run_dir.assets).repeated_answers,
+            "continues_fine_tune": self._continues_fine_tune(),
         }
         with self._reporting_failure("the report has no held-out rows"):
-            facts |= describe_heldout(ctx.manifest, ctx.run_dir.assets, model.evaluator.batches())
+            facts |= model.sampler.rows.description(read_summary(ctx.run_dir.assets).repeated_answers)
         self._change(facts)
+
+    def _continues_fine_tune(self) -> bool:
+        """Whether the run began with an adapter, or with a chat model's export. Only a founder looks at that path."""
+        spec = self._ctx.manifest.model
+        if spec.lora is not None and spec.lora.adapter is not None:
+            return True
+        paths = [Path(str(spec.pretrained), name) for name in ("geo_diloco.json", "chat_template.jinja")]
+        return self._ctx.run_dir.key.exists() and all(map(os.path.exists, paths))
 
     def complete(self, model: EvaluationModel) -> None:
         """Add what is known only at the end of the run."""

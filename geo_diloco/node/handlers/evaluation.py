@@ -85,6 +85,7 @@ class EvaluationHandler:
         self._is_too_large = False
         """Whether that was foreseen from the model's size. Otherwise the machine may only have been busy."""
         self._rests_until = 0.0
+        self._has_yielded = False
         self._watchdog: asyncio.TimerHandle | None = None
 
     async def prepare(self) -> None:
@@ -158,9 +159,16 @@ class EvaluationHandler:
     def _yields_to_audit(self) -> bool:
         """Whether to skip a periodic measurement because an audit is using the memory-mapped model.
 
-        Waiting for the audit instead would keep an old Theta in memory.
+        A measurement often falls due at a merge, and so does an audit, so it never yields twice in a row.
         """
-        return self._model.is_mapped and self._idle.is_set() and not self._audits.done.is_set()
+        is_auditing = self._idle.is_set() and not self._audits.done.is_set()
+        self._has_yielded = is_auditing and not (self._can_wait_for_audit or self._has_yielded)
+        return self._has_yielded
+
+    @property
+    def _can_wait_for_audit(self) -> bool:
+        """Waiting keeps an old Theta in memory, which only a small model or an adapter allows."""
+        return not self._model.is_mapped or self._ctx.manifest.model.lora is not None
 
     async def _answer(self, driver: Driver, seq: Seq, thetas: asyncio.Future[Weights]) -> None:
         began = time.monotonic()
@@ -214,6 +222,9 @@ class EvaluationHandler:
             known = late or ledger.heldout
             return bool(known) and not self._is_outdated(ledger, known[-1][0])
 
+        if not self._audits.done.is_set():  # its result is of no use now, and the report would queue behind it
+            self._model.interrupt_audit.set()
+            await self._audits.done.wait()
         await self._archive.settle()
         late += late_losses(ctx.run_dir)
         if not has_final() and self._model.can_measure:
@@ -267,14 +278,14 @@ class EvaluationHandler:
         commit, thetas = weights
         try:
             async with model.lock:
-                if not self._audits.done.is_set() and (urgent or model.is_mapped):
+                if not self._audits.done.is_set() and (urgent or not self._can_wait_for_audit):
                     model.interrupt_audit.set()
                 await self._audits.done.wait()
                 await model.run(model.load, thetas)
                 loss = await model.run(self._measure_and_archive, commit, urgent, urgent=urgent)
                 if seq is not None and self._watchdog is not None:
                     self._watchdog.cancel()  # learners could not answer the prompts
-                if seq is not None and self._answers.samples is None:  # it may have to leave right after the end
+                if seq is not None and not self._answers.has_rows:  # it may have to leave right after the end
                     await model.run(self._answers.describe_rows, model, urgent=urgent)
                 if seq is not None and not urgent:
                     await model.run(self._answers.answer_prompts, model, commit, urgent=False)
@@ -319,6 +330,7 @@ class EvaluationHandler:
             self._archive.archiver.offer(commit, None, self._model.fragments())
             raise
         if loss is not None:
+            self._answers.score(self._model, commit)
             self._archive.archiver.offer(commit, loss, self._model.fragments(), is_final=is_final, sequences=sequences)
         return loss
 

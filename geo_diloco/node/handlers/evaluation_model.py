@@ -22,6 +22,7 @@ from geo_diloco.system.processes import lower_thread_priority
 from geo_diloco.training.chat.batch import Batch
 from geo_diloco.training.devices import free_memory
 from geo_diloco.training.evaluation.heldout import Evaluator
+from geo_diloco.training.evaluation.samples import ReportSampler
 from geo_diloco.training.lifecycle.heap import release_free_memory
 from geo_diloco.training.loop.builtin import mixed_precision
 from geo_diloco.training.models.attention import use_fast_attention
@@ -53,6 +54,7 @@ class EvaluationModel:
         self._ctx = ctx
         self._sequences = ctx.manifest.evaluation.sequences
         self.evaluator = Evaluator(ctx.manifest, batches=lambda: heldout(self._sequences))
+        self.sampler = ReportSampler(ctx.manifest, ctx.run_dir.assets, self.evaluator)
         self.foreground = ThreadPoolExecutor(1, thread_name_prefix="evaluator")
         self.background = ThreadPoolExecutor(
             1, thread_name_prefix="evaluator", initializer=lower_thread_priority, initargs=(NICENESS,)

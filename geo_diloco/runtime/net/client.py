@@ -466,7 +466,7 @@ async def exchange_description(session: Session, base_url: str, offered: Descrip
 
 
 async def post_samples(session: Session, base_url: str, answers: dict[str, Any]) -> None:
-    """Send the fields of `SampledAnswers` to the syncer. One before 0.12.0 raises TransferRefused."""
+    """Send the fields of a `LearnerSample` to the syncer. One before 0.12.0 raises TransferRefused."""
     url = f"{base_url}/v1/samples"
     request = session.post(url, data=json.dumps(answers).encode())
     async with translate_http_errors(url), Deadline(STALL_S) as deadline, request as response:

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import Annotated, Self
 
-from pydantic import BaseModel, ConfigDict, Field
+from pydantic import BaseModel, ConfigDict, Field, RootModel, model_validator
 
 SAMPLE_BYTES_MAX = 256 << 10
+SCORES_MAX = 32
 _Text = Annotated[str, Field(max_length=2000)]
 _Texts = Annotated[list[_Text], Field(max_length=8)]
 
@@ -22,6 +23,31 @@ class SampledAnswers(_SampleModel):
     answers: _Texts = []
     ends: Annotated[list[bool | None], Field(max_length=8)] = []  # None if the right answer is too long to tell
     general: Annotated[dict[_Text, _Text], Field(max_length=64)] = {}
+    valid: Annotated[list[bool], Field(max_length=256)] = []  # for some rows, whether the answer has their `form`
+
+
+class ExactScore(_SampleModel):
+    """How many held-out rows the model of one commit answers exactly."""
+
+    commit: int  # not `commits`, so that a syncer of 0.12.0 does not take it for answers
+    right: Annotated[int, Field(ge=0)]
+    rows: Annotated[int, Field(ge=1, le=1 << 32)]
+
+    @model_validator(mode="after")
+    def _check_share(self) -> Self:
+        if self.right > self.rows:
+            raise ValueError("more right answers than rows")
+        return self
+
+    @property
+    def share(self) -> float:
+        return self.right / self.rows
+
+
+class LearnerSample(RootModel[SampledAnswers | ExactScore]):
+    """What a learner sends when it measures for the syncer."""
+
+    model_config = ConfigDict(defer_build=True)
 
 
 class SamplesInfo(_SampleModel):
@@ -35,10 +61,35 @@ class SamplesInfo(_SampleModel):
     before: SampledAnswers | None = None
     after: SampledAnswers | None = None
     best_snapshot: tuple[int, float] | None = None  # its commit and loss, when the run finished
+    form: Annotated[str, Field(max_length=32)] = "text"  # an `AnswerForm`, unless the peer has a newer release
+    is_narrow: bool = False  # the answers are labels, JSON or tool calls
+    continues_fine_tune: bool = False
+    hidden_answers_differ: bool = False  # keeps the verdict the same where the rows are left out
+    scores: Annotated[list[ExactScore], Field(max_length=SCORES_MAX)] = []  # oldest first; empty if answers are long
+
+    def with_scores(self, scores: list[ExactScore]) -> SamplesInfo:
+        """Add scores. Of too many, the first, the highest and the newest stay."""
+        by_commit = {each.commit: each for each in (*self.scores, *scores)}
+        kept = [by_commit[commit] for commit in sorted(by_commit)]
+        while len(kept) > SCORES_MAX:
+            kept.remove(min(kept[1:3], key=lambda each: each.share))
+        return self.model_copy(update={"scores": kept})
+
+    def has_fewer_right(self, commit: int) -> bool:
+        """Return whether the model of this commit is known to get fewer answers right than the newest."""
+        return any(each.commit == commit and each.share < self.scores[-1].share for each in self.scores)
+
+    @property
+    def recites_nothing(self) -> bool:
+        """Whether no sampled answer begins as the right one."""
+        answers = self.after.answers if self.after is not None else []
+        pairs = [(own.strip(), right.strip()) for own, right in zip(answers, self.expected, strict=False) if right]
+        matches = (own and right.startswith(own[: len(right)]) for own, right in pairs)
+        return not any(matches) if pairs else self.hidden_answers_differ
 
     def without_rows(self) -> SamplesInfo:
         """Leave out the held-out rows, and the answers to them."""
-        hidden: dict[str, object] = {"prompts": [], "expected": []}
+        hidden: dict[str, object] = {"prompts": [], "expected": [], "hidden_answers_differ": self.recites_nothing}
         for name in ("before", "after"):
             if (answers := getattr(self, name)) is not None:
                 hidden[name] = answers.model_copy(update={"answers": []})

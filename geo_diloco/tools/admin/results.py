@@ -8,6 +8,7 @@ from typing import Any
 
 from geo_diloco.errors import RunDirError
 from geo_diloco.manifest import RunManifest
+from geo_diloco.monitoring.outlook import exact_scores
 from geo_diloco.monitoring.report import report_of
 from geo_diloco.node.folder.corpus_summary import read_summary
 from geo_diloco.node.folder.finished import ended_status
@@ -26,6 +27,7 @@ def run_results(run: LocalRun) -> dict[str, Any]:
     epoch_tokens = read_summary(folder.assets).epoch_tokens
     planned_epochs = manifest.stop.tokens / epoch_tokens if manifest.stop.tokens and epoch_tokens else None
     selected = status.reported.selected if status.reported else ""
+    exact = next((each for each in reversed(exact_scores(status)) if each.commit), None)
     return {
         "created_at": folder.manifest.stat().st_mtime,
         "data": _data_names(manifest),
@@ -33,6 +35,8 @@ def run_results(run: LocalRun) -> dict[str, Any]:
         "epochs": (status.epoch if status.finished else planned_epochs) or None,
         "learning_rate": None if manifest.data.own == "script" else manifest.inner.learning_rate,
         "heldout_loss": status.current_loss,
+        "exact_match": exact and exact.share,
+        "exact_match_rows": exact and exact.rows,
         "reported": {name: value for name, value in status.reported_values.items() if name == selected},
         "heldout_rows": status.samples.rows_id if report and status.samples else None,
         "verdict": report and report.verdict,

@@ -9,10 +9,11 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from geo_diloco import config
+from geo_diloco.common.model_names import refuse_gguf
 from geo_diloco.config.quantities import bytes_per_s
 from geo_diloco.config.validation import shown
 from geo_diloco.errors import ConfigError
-from geo_diloco.manifest import RunManifest
+from geo_diloco.manifest import LoraSpec, RunManifest
 from geo_diloco.tools.planning.data_keys import data_keys
 from geo_diloco.tools.planning.request import RunRequest, given_with, option_flag
 
@@ -22,7 +23,12 @@ if TYPE_CHECKING:
     from geo_diloco.training.planning.recipe import Recipe
 
 LEARNERS_MAX = 10_000
-_RANGES = {"epochs": (1e-6, 10_000), "learning_rate": (1e-9, 10), "sequence_length": (2, 1 << 20)}
+_RANGES = {
+    "epochs": (1e-6, 10_000),
+    "learning_rate": (1e-9, 10),
+    "sequence_length": (2, 1 << 20),
+    "lora_rank": (1, 1024),
+}
 _NOT_FOR_SCRIPTS = (
     *("data", "own_data", "from_scratch", "learning_rate", "device", "sequence_length"),
     *("learners", "syncer_link", "uplink", "step_seconds"),
@@ -56,13 +62,16 @@ def check_request(request: RunRequest) -> None:
     """Refuse options that do not go together, before anything slow is loaded. Raises ConfigError."""
     if sum(map(bool, (request.model, request.from_run, request.factory))) > 1:
         raise ConfigError("--model, --from and --factory each name the model; give one of them")
+    if request.model:
+        refuse_gguf(request.model)
     _check_script(request)
-    _model_keys(request)
     data_keys(request)
     for name, (low, high) in _RANGES.items():
         value = getattr(request, name)
         if value is not None and not low <= value <= high:
-            raise ConfigError(f"{option_flag(name)} {value:g}: give a number from {low:g} to {high:,}")
+            given = shown(value) if isinstance(value, int) else f"{value:g}"
+            raise ConfigError(f"{option_flag(name)} {given}: give a number from {low:g} to {high:,}")
+    _model_keys(request)
     _check_fleet(request)
     has_data = request.data or request.own_data or request.epochs or request.sequence_length
     if request.factory and not request.script and (has_data or request.describes_fleet or request.device):
@@ -95,7 +104,8 @@ def plan_run(
 
         text = with_private_admission(text)
     plan = replace(plan, text=text)
-    plan.manifest()  # nothing may be written that `start` would refuse
+    manifest = plan.manifest()  # nothing may be written that `start` would refuse
+    _check_rank(request, manifest)
     return plan
 
 
@@ -145,9 +155,25 @@ def _model_keys(request: RunRequest) -> dict[str, object]:
         pretrained=request.from_run or request.model,
         from_scratch=request.from_scratch or None,
         revision=request.revision,
-        lora={} if request.lora else None,
+        lora=_lora_keys(request),
         labels=None if request.labels is None else [label.strip() for label in request.labels.split(",")],
     )
+
+
+def _lora_keys(request: RunRequest) -> dict[str, float] | None:
+    """A rank implies adapters, whose scale stays that of the default rank."""
+    if request.lora_rank is None:
+        return {} if request.lora else None
+    return {"rank": request.lora_rank, "alpha": request.lora_rank * LoraSpec.alpha / LoraSpec.rank}
+
+
+def _check_rank(request: RunRequest, manifest: RunManifest) -> None:
+    lora = manifest.model.lora
+    if lora is not None and request.lora_rank not in (None, lora.rank):
+        raise ConfigError(
+            f"--lora-rank {request.lora_rank}: the run continues an adapter of rank {lora.rank}",
+            remedy="leave it out, or begin with that adapter's merged model",
+        )
 
 
 def _script_plan(request: RunRequest, note: Callable[[str], None]) -> RunPlan:

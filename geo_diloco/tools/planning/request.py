@@ -9,6 +9,7 @@ from glob import escape
 from typing import Any, Literal
 
 from geo_diloco.errors import ConfigError
+from geo_diloco.manifest import LoraSpec
 
 TEMPLATES = ("system", "prompt", "answer", "text")
 ROW_OPTIONS = ("each", "best", *TEMPLATES, "answer_if")
@@ -40,6 +41,9 @@ class RunRequest:
         default=None, metadata=_help("Element type of token files without a header.")
     )
     lora: bool = field(default=False, metadata=_help("Freeze --model and train LoRA adapters."))
+    lora_rank: int | None = field(
+        default=None, metadata=_help(f"Rank of the adapters. Traffic grows with it. [default: {LoraSpec.rank}]")
+    )
     learners: int | None = field(
         default=None, metadata=_help("Expected number of learners. Chooses codec, interval, token budget and servers.")
     )
@@ -106,7 +110,7 @@ class RunRequest:
     )
     text: str | None = field(default=None, metadata=_help("Plain text, in place of --prompt and --answer.", "TEMPLATE"))
     test_data: str | None = field(
-        default=None, metadata=_help("Rows to measure the model on. [default: 5% of the data]", "FILE")
+        default=None, metadata=_help("Rows to measure the model on. [default: 5 to 10% of the data]", "FILE")
     )
 
     @property

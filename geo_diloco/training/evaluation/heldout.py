@@ -15,6 +15,7 @@ from typing import Any
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor, nn
 
 from geo_diloco.errors import ModelError
@@ -54,14 +55,18 @@ def evaluation_mode(model: nn.Module) -> Iterator[None]:
                     buffer.data = saved[id(buffer)]
 
 
-def heldout_loss(model: nn.Module, batches: Iterable[Batch]) -> float:
-    """Mean nats per predicted token over int64 [batch, sequence] or masked batches. Restores the model's mode."""
+def heldout_loss(model: nn.Module, batches: Iterable[Batch], hits: list[Tensor] | None = None) -> float:
+    """Mean nats per predicted token over int64 [batch, sequence] or masked batches. Restores the model's mode.
+
+    `hits` is as for `next_token_loss`, and gets nothing of plain batches.
+    """
     total, count = 0.0, 0
     device = next(model.parameters()).device
     with evaluation_mode(model), torch.inference_mode():
         for batch in (part for whole in batches for part in _split(whole, TOKENS_MAX)):
             predicted = _num_labels(batch)
-            total += _prediction_loss(model, batch.to(device)) * predicted
+            wanted_hits = hits if isinstance(batch, MaskedBatch) else None
+            total += _prediction_loss(model, batch.to(device), wanted_hits) * predicted
             count += predicted
     return total / count if count else math.nan
 
@@ -83,16 +88,17 @@ def _split(batch: Batch, tokens: int) -> list[Batch]:
     return split_batch(batch, max(1, tokens // batch.shape[1]))
 
 
-def _prediction_loss(model: nn.Module, batch: Batch) -> float:
+def _prediction_loss(model: nn.Module, batch: Batch, hits: list[Tensor] | None) -> float:
     """Mean next-token loss, without the balancing loss of a mixture of experts."""
     config = getattr(model, "config", None) if hasattr(model, "get_output_embeddings") else None
     if config is not None and hasattr(config, "get_text_config"):
         config = config.get_text_config()
     options = {key: False for key in ("output_router_logits", "use_cache") if getattr(config, key, False)}
     if batch.device.type != "cpu" or getattr(config, "vocab_size", 0) * batch.numel() <= CPU_LOGITS_MAX:
-        return float(next_token_loss(model, batch, options))
+        return float(next_token_loss(model, batch, options, hits))
     parts = _split(batch, _LARGE_MODEL_TOKENS_MAX)
-    return sum(loss_weight(part) * float(next_token_loss(model, part, options)) for part in parts) / loss_weight(batch)
+    total = sum(loss_weight(part) * float(next_token_loss(model, part, options, hits)) for part in parts)
+    return total / loss_weight(batch)
 
 
 def causal_loss(model: nn.Module, batch: Tensor) -> Tensor:
@@ -170,6 +176,11 @@ class Evaluator:
         """The model's own named measures at the last measurement."""
         self.by_source: tuple[float | None, ...] = ()
         """The last measurement of a mixture, by source. None for a source without held-out data."""
+        self._hits: list[Tensor] = []
+
+    def hits(self) -> NDArray[np.bool_]:
+        """Return for each trained token of the last measurement of chats whether it was the likeliest."""
+        return np.concatenate([np.empty(0, np.bool_), *(each.cpu().numpy() for each in self._hits)])
 
     def can_measure(self, model: nn.Module) -> bool:
         return can_measure(model) and (self._has_corpus or _measures_itself(model))
@@ -192,6 +203,7 @@ class Evaluator:
 
         `before_pass` may use the model between forward passes, if it restores the weights. Raises DataError.
         """
+        self._hits = []
         if _measures_itself(model):
             before_pass()
             loss = (found := own_measures(model)).pop("loss")
@@ -201,12 +213,12 @@ class Evaluator:
         elif self._weights:
             loss = self._mixture_loss(model, self.batches(), before_pass)
         else:
-            loss = heldout_loss(model, self._until_stopped(self.batches(), before_pass))
+            loss = heldout_loss(model, self._until_stopped(self.batches(), before_pass), self._hits)
         return loss if math.isfinite(loss) and not self._stopped else None
 
     def _mixture_loss(self, model: nn.Module, batches: Sequence[Batch], before_pass: Callable[[], None]) -> float:
         """Return the mean loss over a mixture's sources, each weighted by its share of the labels in training."""
-        losses = [heldout_loss(model, self._until_stopped([each], before_pass)) for each in batches]
+        losses = [heldout_loss(model, self._until_stopped([each], before_pass), self._hits) for each in batches]
         self.by_source = tuple(loss if math.isfinite(loss) else None for loss in losses)
         weights = [share * _label_density(each) for share, each in zip(self._weights, batches, strict=True)]
         return sum(weight * loss for weight, loss in zip(weights, losses, strict=True) if weight) / sum(weights)

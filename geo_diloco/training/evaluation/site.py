@@ -5,10 +5,10 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
-from typing import Protocol
+from functools import cached_property
+from typing import Any, Protocol
 
 import torch
-from torch import nn
 
 from geo_diloco.errors import DataError
 from geo_diloco.manifest import RunManifest
@@ -17,7 +17,7 @@ from geo_diloco.protocol.messages import EvaluationOffer, EvaluationRequest
 from geo_diloco.training.chat.batch import Batch, split_batch
 from geo_diloco.training.evaluation.cost import is_slow_on_cpu
 from geo_diloco.training.evaluation.heldout import Evaluator, heldout_loss
-from geo_diloco.training.evaluation.samples import has_report
+from geo_diloco.training.evaluation.samples import ReportSampler, has_report
 from geo_diloco.training.learner.step import Learner
 from geo_diloco.training.lifecycle.interrupts import StepInterrupted
 from geo_diloco.training.lifecycle.memory import empty_caches
@@ -54,8 +54,10 @@ class EvaluatingPeer(Protocol):
     def _heldout(self, count: int) -> Sequence[Batch]:
         """Return up to `count` held-out sequences."""
 
-    def _sample_answers(self, model: nn.Module, batches: Sequence[Batch], commits: int) -> None:
-        """Generate the answers for the run's report, and send them to the syncer."""
+    def _report_sampler(self, evaluator: Evaluator) -> ReportSampler: ...
+
+    def _send_samples(self, fields: dict[str, Any]) -> None:
+        """Give the syncer a part of the run's report."""
 
 
 class SiteEvaluation:
@@ -110,6 +112,10 @@ class RequestedEvaluation:
         self._evaluator = Evaluator(peer.manifest, batches=lambda: peer._heldout(self._sequences))
         self._port = learner._answer_requests_with(self._answer)
 
+    @cached_property
+    def _sampler(self) -> ReportSampler:
+        return self._peer._report_sampler(self._evaluator)
+
     def offer(self) -> None:
         offer: EvaluationOffer = "quantized" if self._peer.config.quantize_base else "exact"
         self._port.send(EvaluationOffered(offer))
@@ -126,7 +132,7 @@ class RequestedEvaluation:
         try:
             with self._learner.run_weights(), self._precision():
                 loss = self._evaluator.measure(self._learner.model, before_pass=yield_to_closing)
-                if request.is_final or not request.commits:
+                if loss is not None and has_report(self._peer.manifest):
                     self._sample_answers(request)
                 kind = self._peer.device.type
                 is_float16 = torch.is_autocast_enabled(kind) and torch.get_autocast_dtype(kind) == torch.float16
@@ -145,8 +151,10 @@ class RequestedEvaluation:
 
     def _sample_answers(self, request: EvaluationRequest) -> None:
         try:
-            if has_report(self._peer.manifest):
-                self._peer._sample_answers(self._learner.model, self._evaluator.batches(), request.commits)
+            if score := self._sampler.score(request.commits):
+                self._peer._send_samples(score)
+            if request.is_final or not request.commits:
+                self._peer._send_samples(self._sampler.answers(self._learner.model, request.commits))
         except StepInterrupted:
             raise
         except Exception as error:  # the model's code may raise anything, and the loss is still wanted

@@ -51,6 +51,7 @@ class _LossOptions(NamedTuple):
     own_ids: list[int]
     """The tokens whose rows of the frozen output layer are replaced by trained ones."""
     trains: bool
+    hits: list[Tensor] | None = None
 
 
 _rules: WeakKeyDictionary[nn.Module, dict[object, _OutputRule | None]] = WeakKeyDictionary()
@@ -61,14 +62,20 @@ def slice_length(vocabulary: int, *, on_cpu: bool) -> int:
     return max(POSITIONS_MIN, (CPU_LOGITS_MAX if on_cpu else DEVICE_LOGITS_MAX) // vocabulary)
 
 
-def next_token_loss(model: nn.Module, batch: Batch, options: Mapping[str, bool]) -> Any:
+def next_token_loss(
+    model: nn.Module, batch: Batch, options: Mapping[str, bool], hits: list[Tensor] | None = None
+) -> Any:
     """Return what `model(**model_inputs(batch), **options).loss` would, or None if the output has no loss.
 
-    A model whose loss cannot be reproduced in slices computes it itself.
+    A model whose loss cannot be reproduced in slices computes it itself. `hits` gets tensors that say for each label,
+    in order, whether it was the likeliest token.
     """
     inputs, head = model_inputs(batch), _output_layer(model)
     if head is None or (rule := _rule_of(model, head, options)) is None:
-        return getattr(model(**inputs, **options), "loss", None)
+        output = model(**inputs, **options)
+        if hits is not None and (logits := getattr(output, "logits", None)) is not None:
+            hits.append(torch.eq(*_labelled(logits.argmax(dim=-1), inputs["labels"], batch)))
+        return getattr(output, "loss", None)
     labels, hidden = inputs.pop("labels"), []
 
     def keep_input(states: Tensor) -> Tensor:
@@ -79,7 +86,7 @@ def next_token_loss(model: nn.Module, batch: Batch, options: Mapping[str, bool])
         states, targets = _labelled(hidden.pop(), labels, batch)
         layer, rows, ids = _parts_of(head)
         tensors = (states, layer.weight, layer.bias, rows)
-        loss = _SlicedCrossEntropy.apply(*tensors, targets, _LossOptions(rule, ids, torch.is_grad_enabled()))  # type: ignore[no-untyped-call]
+        loss = _SlicedCrossEntropy.apply(*tensors, targets, _LossOptions(rule, ids, torch.is_grad_enabled(), hits))  # type: ignore[no-untyped-call]
         return {"loss": rule.with_balancing(loss, output)}
 
     # The hook runs before FSDP's, which frees the output layer and looks for the tensors to backpropagate from.
@@ -177,7 +184,7 @@ class _SlicedCrossEntropy(torch.autograd.Function):
         targets: Tensor,
         options: _LossOptions,
     ) -> Tensor:
-        rule, own_ids, trains = options
+        rule, own_ids, trains, hits = options
         dtype, count = compute_dtype(states), max(1, len(targets))
         of_states, of_weight, of_bias, of_own_rows = ctx.gradients = [
             torch.zeros_like(each, dtype=torch.float32) if trains and each is not None and each.requires_grad else None
@@ -198,6 +205,8 @@ class _SlicedCrossEntropy(torch.autograd.Function):
                     logits += bias.to(dtype)
                 if own_rows is not None:
                     logits[:, ids] += rows @ own_rows.T
+                if hits is not None:
+                    hits.append(logits.argmax(dim=1) == labels[:, 0])
                 loss, gradient = _slice_loss(logits, labels, rule, trains)
                 total += loss
                 if of_states is not None:

@@ -151,6 +151,7 @@ def _data_lines(data: DataSpec, model: str | None) -> list[str]:
         _line("own", data.own, "each learner names its data with `join --data-dir`"),
         *(() if data.mix else _source_lines(data)[bool(data.own) :]),
         _line("test_source", data.test_source, "the held-out loss is measured on this"),
+        _line("heldout_share", None if data.heldout_share == DataSpec.heldout_share else data.heldout_share),
         _line("tokenizer", None if data.tokenizer == model else data.tokenizer),
         _line("bos", data.bos, "documents and sequences of plain text begin with the tokenizer's BOS token"),
         _line("sequence_length", data.sequence_length),

@@ -49,9 +49,10 @@ from geo_diloco.training.models.hub import is_hub_name
 from geo_diloco.training.models.pretrained import context_length, resolve_manifest
 from geo_diloco.training.planning.inspection import Inspection, SampledSource, Segments, epoch_tokens, inspect
 from geo_diloco.training.planning.manifest_text import MUON_RATE_FACTOR, manifest_text
+from geo_diloco.training.planning.scored_rows import has_scored_answers, with_more_held_out, with_more_measured
 from geo_diloco.training.state.muon import hidden_matrices
 from geo_diloco.tuning.fitting import fitted, job_of, manifest_plan
-from geo_diloco.tuning.quality import adapter_rate
+from geo_diloco.tuning.quality import adapter_rate, rank_factor
 from geo_diloco.tuning.schedule import Job
 from geo_diloco.tuning.sharing import STEPS_ENOUGH, total_steps
 
@@ -75,6 +76,11 @@ MUON_SHARE = 0.1
 """A GPU step with Muon has enough tokens that the optimizer adds at most this share to the passes' operations."""
 MUON_ITERATIONS = 5
 HELDOUT_SEQUENCES_MIN = 2
+TRAINING_PASSES = 3
+"""Training on a token takes about as long as this many forward passes."""
+PERIOD_S_MIN = 15
+MEASUREMENTS_WANTED = 16
+"""In one GPU's time for a short fine-tune, so that eight together still see a few."""
 STEP_SECONDS_MIN = 0.05
 CHAT_EXAMPLES_SEEN = 30_000
 """A chat run takes one to three epochs, aiming at this many examples."""
@@ -257,7 +263,9 @@ def _corpus_recipe(
         )
     manifest, files = _list_sources(manifest, note, advice)
     longest = wishes.sequence_length or min(CHAT_LENGTH_MAX[on_gpu], context_length(manifest.model) or 1 << 20)
-    with inspect(manifest, note, files=files, length=longest) as found:
+    with inspect(manifest, note, files=files, length=longest) as inspected:
+        is_scored = has_scored_answers(inspected, longest)
+        found = with_more_held_out(inspected) if is_scored else inspected
         fitted_data, tokens, wishes = _fit_data(found, longest, wishes, on_gpu=on_gpu)
         shown = max(found.sources, key=lambda source: source.files.is_chat)
         may_shorten = wishes.sequence_length is None
@@ -267,6 +275,8 @@ def _corpus_recipe(
             if examples or not may_shorten or manifest.data.sequence_length <= LENGTH_MIN:
                 break
             wishes = replace(wishes, sequence_length=manifest.data.sequence_length // 2)
+    if is_scored:
+        manifest = with_more_measured(manifest, found, total, on_gpu=on_gpu)
     advice.doubts += filter(None, (_cut_answers(each, manifest) for each in found.sources))
     if may_shorten and (length := manifest.data.sequence_length) < USEFUL_LENGTH_MIN:
         problem = f"{shown.name}: {tokens:,} tokens allow only sequences of {length}, which teach little; add text"
@@ -480,9 +490,9 @@ def choose_settings(
         rate = min(1e-4, rate / 6) * (batch * length / 8192) ** 0.5  # noisy small steps undo pretraining
     if use_muon:
         rate *= MUON_RATE_FACTOR * (SHORT_RUN_RATE_FACTOR if steps < SHORT_RUN_STEPS else 1)
-    has_adapter = base.model.lora is not None
-    rate = _rounded(adapter_rate(steps, parameters), 2) if has_adapter else _rounded(rate, 1)
-    decays_to_zero = use_muon or has_adapter
+    lora = base.model.lora
+    rate = _rounded(adapter_rate(steps, parameters) * rank_factor(lora), 2) if lora else _rounded(rate, 1)
+    decays_to_zero = use_muon or lora is not None
     interval = max(1, min(96 if on_gpu else 24, steps // MERGES_MIN))
     fragments = 4 if is_small else min(interval, max(4, math.ceil((trained or parameters) / FRAGMENT_PARAMETERS)))
     return replace(
@@ -505,7 +515,7 @@ def choose_settings(
         outer=PLAIN_OUTER if continues else base.outer,
         codec_up_choices=fallbacks(base.codec_up),
         stop=replace(base.stop, tokens=int(_rounded(run_steps * batch * length, 2 if wishes.epochs is None else 3))),
-        evaluation=_choose_evaluation(base, parameters, length, on_gpu=on_gpu),
+        evaluation=_choose_evaluation(base, parameters, length, budget if continues else None, on_gpu=on_gpu),
     )
 
 
@@ -533,15 +543,24 @@ def _muon_step_tokens(model: ModelSpec, parameters: int, learner_tokens: int) ->
     return tokens
 
 
-def _choose_evaluation(base: RunManifest, parameters: int, length: int, *, on_gpu: bool) -> EvalSpec:
-    """Size a measurement so that a machine like the learners' makes it within `SLOW_S`."""
+def _choose_evaluation(
+    base: RunManifest, parameters: int, length: int, run_tokens: int | None, *, on_gpu: bool
+) -> EvalSpec:
+    """Size a measurement so that a machine like the learners' makes it within `SLOW_S`.
+
+    `run_tokens` is the budget of a fine-tune, which a group of GPUs may finish within a minute.
+    """
     is_small = parameters < SMALL_PARAMETERS
     is_chat = base.data.chat is not None
     wanted = 64 if is_small else 16 if on_gpu or is_chat or parameters < 50_000_000 else 4
     sequence_s = forward_seconds(parameters, length, on_gpu=on_gpu)
     sequences = max(HELDOUT_SEQUENCES_MIN, min(wanted, int(SLOW_S / sequence_s)))
     minutes = max(1, min(round(parameters / 150e6), math.ceil(PERIOD_FACTOR * sequences * sequence_s / 60)))
-    return replace(base.evaluation, every_seconds=10.0 if is_small else 60.0 * minutes, sequences=sequences)
+    seconds = 10.0 if is_small else 60.0 * minutes
+    if on_gpu and run_tokens is not None:
+        run_s = TRAINING_PASSES * forward_seconds(parameters, run_tokens, on_gpu=True)
+        seconds = min(seconds, float(max(PERIOD_S_MIN, round(run_s / MEASUREMENTS_WANTED))))
+    return replace(base.evaluation, every_seconds=seconds, sequences=sequences)
 
 
 def _token_budget(

@@ -97,6 +97,7 @@ def test_the_report_measures_the_owners_rows_without_those_that_repeat_training_
     assert "The loss on 6 held-out rows went from" in shown
     assert f"prompt: {samples['prompts'][0]}" in shown
     assert "Verdict: " in shown
+    assert "of 6 held-out rows exactly right" in shown
 
 
 def test_the_card_of_a_private_run_shows_rows_only_if_asked(run, tmp_path):
@@ -153,11 +154,12 @@ def test_a_scaled_adapter_goes_that_part_of_the_way_from_the_base(run, tmp_path)
 def test_runs_have_distinct_names_and_are_compared_only_on_the_same_rows(run, tmp_path):
     register_folder(run)
     fine_tune(tmp_path / "full")
-    fine_tune(tmp_path / "other", "--lora", test_rows=UNSEEN[:3])
+    fine_tune(tmp_path / "other", "--lora-rank", 4, test_rows=UNSEEN[:3])
     first, full, other = sorted(json.loads(command("runs", "--json")), key=lambda each: each["name"])
     assert [each["name"][-5:] for each in (first, full, other)] == ["-run1", "-run2", "-run3"]
     assert first["heldout_rows"] == full["heldout_rows"] != other["heldout_rows"]
     assert (full["data"], full["lora_rank"], full["learning_rate"]) == (["chats.jsonl"], None, 0.02)
+    assert (other["lora_rank"], other["exact_match_rows"]) == (4, 3)
     (lowest,) = [line for line in command("runs").splitlines() if "the lowest" in line]
     assert min(first, full, key=lambda each: each["heldout_loss"])["name"] in lowest
 
@@ -165,7 +167,7 @@ def test_runs_have_distinct_names_and_are_compared_only_on_the_same_rows(run, tm
 def test_a_slow_founder_leaves_the_answers_to_a_learner(tmp_path, monkeypatch):
     monkeypatch.setattr(evaluation_model.EvaluationModel, "loss", take_an_hour)
     monkeypatch.setattr(evaluation, "is_slow_on_cpu", lambda *_: True)
-    monkeypatch.setattr("geo_diloco.node.handlers.answers.sample_answers", None)
+    monkeypatch.setattr("geo_diloco.node.handlers.answers.AnswerKeeper.sample", None)
     with ThreadPoolExecutor(1) as pool, init(tmp_path, "--lora") as founder:
 
         def learn():
@@ -180,6 +182,7 @@ def test_a_slow_founder_leaves_the_answers_to_a_learner(tmp_path, monkeypatch):
     command("export", tmp_path / "founder", "--to", tmp_path / "model", "--merge")
     assert samples["after"]["answers"] == greedy(tmp_path / "model", samples["prompts"], 20)
     assert samples["before"]["commits"] == 0
+    assert {0, samples["after"]["commits"]} <= {each["commit"] for each in samples["scores"]}
 
 
 def test_a_test_file_of_another_kind_is_refused(tmp_path):

@@ -3,18 +3,22 @@
 import io
 import shlex
 import sys
+from contextlib import contextmanager
+from itertools import pairwise
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from rich.console import Console
 
 from geo_diloco.cli import app as cli
 from geo_diloco.cli.finetune import finetune_command
-from geo_diloco.cli.run_view import screen
+from geo_diloco.cli.run_view import RunView, screen
+from geo_diloco.cli.wrapping import wrapped_line
 from geo_diloco.config import manifest_template
 from geo_diloco.groups.folder import GroupAddress, GroupFolder
 from geo_diloco.groups.runs.pending import PendingRun
-from geo_diloco.groups.runs.progress import MachineProgress, training_progress
+from geo_diloco.groups.runs.progress import Countdown, MachineProgress, RunProgress, training_progress
 from geo_diloco.runtime.wire.group import GroupInvite
 from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.runtime.wire.status import LearnerInfo, RunStatus, ScheduleInfo
@@ -141,6 +145,28 @@ def test_only_the_same_command_on_the_same_rows_resumes(tmp_path):
     assert pending().folder() is None
 
 
+def test_other_options_name_the_stopped_run_and_gguf_resumes_it(tmp_path, monkeypatch, capsys):
+    @contextmanager
+    def serving(pending, *_):
+        yield SimpleNamespace(serve=lambda *_: pending.begin(tmp_path))
+
+    def output_of(flags):
+        monkeypatch.setattr(sys, "argv", shlex.split(f"geo-diloco finetune m rows.jsonl {flags}"))
+        with pytest.raises(SystemExit, match="0"):
+            cli.main()
+        return "".join(capsys.readouterr())
+
+    (tmp_path / "manifest.json").touch()
+    monkeypatch.setattr("geo_diloco.cli.finetune.serving", serving)
+    for name in ("_plan", "converter_for"):
+        monkeypatch.setattr(f"geo_diloco.cli.finetune.{name}", lambda *_, **options: None)
+    assert "unfinished" not in output_of("--epochs 2")
+    assert "\n  geo-diloco finetune m rows.jsonl --epochs 2.0\n" in output_of("--epochs 4")
+    assert "resuming" in output_of("--epochs 2.0 --gguf f16")
+    (tmp_path / "rows.jsonl").write_text("[]")
+    assert "unfinished" not in output_of("--epochs 6")
+
+
 def test_the_view_counts_unmerged_work_and_keeps_names_as_text():
     learner = LearnerInfo(connected=True, tokens=400, tokens_merged=100, tokens_per_s=10.0, loss=1.5)
     status = RunStatus(learners=[learner], tokens_total=100, schedule=ScheduleInfo(stop_tokens=1000))
@@ -151,3 +177,24 @@ def test_the_view_counts_unmerged_work_and_keeps_names_as_text():
     assert "40%, loss 1.500, 60 s left" in text
     assert "[red]ada?[2J" in text
     assert "skipped: too small" in text
+
+
+def test_the_time_left_falls_smoothly_although_its_estimate_doubles_between_reports():
+    countdown = Countdown()
+    shown = [countdown.update((600 - now) * (0.7 + now % 15 / 21), now) for now in range(540)]
+    assert shown[60:] == pytest.approx(range(540, 60, -1), rel=0.15)
+    assert max(later / earlier for earlier, later in pairwise(shown[60:])) < 1.02
+
+
+def test_a_log_gets_the_same_progress_once(monkeypatch, capsys):
+    monkeypatch.setattr("geo_diloco.cli.run_view.LINE_EVERY_S", 0)
+    view = RunView()
+    for share, left_s in ((0.1, 50), (0.1, 70), (0.2, 40)):
+        view.show(RunProgress(phase="training", share=share, left_s=left_s))
+    assert capsys.readouterr().err.splitlines() == ["training, 10%, 50 s left", "training, 20%, 40 s left"]
+
+
+def test_lines_break_between_words_and_never_in_a_command():
+    line = "  after:  found little harm: `geo-diloco export run --to a`"
+    expected = ["  after:  found little", "          harm:", "          `geo-diloco export run --to a`"]
+    assert wrapped_line(line, 24).splitlines() == expected

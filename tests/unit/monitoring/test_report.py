@@ -4,8 +4,11 @@ import pytest
 
 from geo_diloco.cli.monitor.status_text import status_text
 from geo_diloco.monitoring.report import report_lines, report_of
+from geo_diloco.runtime.wire.samples import ExactScore, SamplesInfo
 from geo_diloco.training.models.card import add_report
 from tests.support.reports import finished_status
+
+LABELS = {"is_narrow": True, "repeated_answers": 1.0, "has_adapter": True, "kept": 0}
 
 
 def text_of(status):
@@ -32,6 +35,15 @@ def text_of(status):
         ([2.0, 1.8], {"training": 0.02}, "overfitted", "--epochs 1"),  # too short for a curve
         ([2.0, 0.1, 0.01, 0.001], {"kept": 3, "has_adapter": True}, "forgot", "export abababab --adapter-scale 0.5"),
         ([2.0, 0.1, 0.01, 0.001], {"kept": 3}, "forgot", "--learning-rate 6e-05"),
+        ([4.0, 0.4, 0.2], LABELS | {"right": [0, 40, 62]}, "good", ""),
+        ([4.0, 0.5, 0.3], LABELS | {"right": [0, 25, 41]}, "undertrained", "--epochs 9"),
+        ([4.0, 0.4, 0.3], LABELS | {"right": [0, 25, 41], "training": 0.01}, "undertrained", "add more rows"),
+        ([4.0, 0.4, 0.6], LABELS | {"right": [0, 60, 70], "training": 0.01}, "good", ""),
+        ([4.0, 0.4, 0.6], LABELS | {"right": [0, 70, 60]}, "overfitted", "--epochs 1.5"),
+        ([0.5, 0.4, 0.3], LABELS | {"right": [90, 70, 60]}, "got_worse", "--learning-rate 4e-05"),
+        ([4.0, 3.0, 2.5], {"right": [0, 2, 3]}, "uncertain", "as in a conversation"),
+        ([4.0, 0.1], {"right": [0, 99], "kept": 3, "has_adapter": True}, "forgot", "can lose most of your answers"),
+        ([4.0, 0.1], LABELS | {"right": [0, 99], "continues_fine_tune": True}, "uncertain", "rows of both"),
     ],
 )
 def test_the_verdict_names_one_change(losses, more, verdict, advice):
@@ -46,7 +58,32 @@ def test_a_model_that_gives_none_of_the_trained_answers_is_not_praised(answer, h
     status = finished_status([2.8, 2.0, 1.17], repeated_answers=0.92)
     after = status.samples.after.model_copy(update={"answers": [answer]})
     samples = status.samples.model_copy(update={"expected": ["From ten to two."], "after": after})
-    assert ("--epochs 9" in report_of(status.model_copy(update={"samples": samples})).summary) == has_doubt
+    for shown in (samples, samples.without_rows()):
+        assert ("--epochs 9" in report_of(status.model_copy(update={"samples": shown})).summary) == has_doubt
+
+
+def test_a_classifiers_report_leads_with_its_answers_and_faults_nothing_that_it_was_taught():
+    status = finished_status([4.0, 0.2, 0.3], right=[1, 55, 62], best_snapshot=(1, 0.2), **LABELS)
+    figure = "62% of 100 held-out rows exactly right (95% interval: 52% to 71%), against 1% before training."
+    text = text_of(status)
+    assert text.startswith(f"The model gets {figure}")
+    assert not [each for each in ("forgot", "no harm", "also in training rows", "--snapshot") if each in text]
+    assert figure in status_text(status.model_dump() | {"finished": False})
+
+
+def test_what_was_not_measured_is_not_called_harmless():
+    assert "little or no harm" in report_of(finished_status([2.0, 1.0])).summary
+    assert "was not measured" in report_of(finished_status([2.0, 1.0], known=4, kept=4)).summary
+
+
+def test_the_report_counts_valid_json():
+    after = {"commits": 1, "valid": [True, False, True]}
+    assert "2 of 3 sampled answers are valid JSON." in text_of(finished_status([2.0, 1.0], form="json", after=after))
+
+
+def test_a_long_run_keeps_its_first_its_highest_and_its_newest_scores():
+    scores = [ExactScore(commit=commit, right=9 if commit == 7 else 1, rows=10) for commit in range(100)]
+    assert [each.commit for each in SamplesInfo().with_scores(scores).scores] == [0, 7, *range(70, 100)]
 
 
 def test_only_a_finished_run_with_a_first_and_a_final_loss_has_a_report():
