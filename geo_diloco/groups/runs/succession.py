@@ -27,6 +27,7 @@ from geo_diloco.runtime.net.client import fetch_status
 from geo_diloco.runtime.net.signing import signed_session
 from geo_diloco.runtime.storage.disk import atomic_write
 from geo_diloco.runtime.wire.group import MemberState, StandbyState
+from geo_diloco.runtime.wire.samples import SamplesInfo
 from geo_diloco.runtime.wire.status import RunStatus, SyncerInfo
 from geo_diloco.runtime.wire.urls import url_from_address
 from geo_diloco.system import command_line
@@ -64,6 +65,8 @@ class Succession:
         self._remote: RunStatus | None = None
         self._asked_at = -ASK_EVERY_S
         self._served_at = time.monotonic()
+        self._looked_at = time.monotonic()
+        self._is_alone = False
         self._said: dict[str, str] = {}
         self._outlook: _Outlook | None = None
         self._outlook_since = 0.0
@@ -148,7 +151,8 @@ class Succession:
     def reclaim_if_lost(self, *, has_syncer: bool) -> None:
         """Make this machine the only elector, once the members that could serve have been gone for long enough."""
         crew = self._crew
-        if has_syncer or not crew.is_shared or any(seen.stands_by(crew.run) for _, seen in crew.trusted()):
+        is_served = has_syncer or any(seen.stands_by(crew.run) for _, seen in crew.trusted())
+        if self._has_just_returned() or is_served or not crew.is_shared:
             self._served_at = time.monotonic()
             return
         waited_s = time.monotonic() - self._served_at
@@ -167,6 +171,14 @@ class Succession:
         except GeoDilocoError as error:
             self._say(f"warning: {error.problem}; trying again")
         self._served_at = time.monotonic()
+
+    def _has_just_returned(self) -> bool:
+        """Whether this machine was asleep or cut off until now. That time says nothing about a trusted member."""
+        has_slept = time.monotonic() - self._looked_at > ANSWER_S + SETTLE_S
+        was_alone = self._is_alone
+        self._looked_at = time.monotonic()
+        self._is_alone = not any(seen.is_online for _, seen in self._crew.members.values())
+        return has_slept or (was_alone and not self._is_alone)
 
     def _waiting_text(self, patience_s: float) -> str:
         crew = self._crew
@@ -242,13 +254,18 @@ def adopt_report(folder: RunDir, own: RunStatus, syncers: RunStatus, log: EventL
     """
     measured = max((seq for seq, _, _ in own.heldout), default=-1)
     late = [(Seq(seq), loss) for seq, loss, _ in syncers.heldout if measured < seq <= own.seq]
-    earlier = read_samples(folder)
+    earlier = read_samples(folder) or SamplesInfo()
     with disk_failures(folder.root):
         if late:
             save_late_losses(folder, late, log)
         if syncers.samples is not None:
-            before = (earlier and earlier.before) or syncers.samples.before
-            write_samples(folder, syncers.samples.model_copy(update={"before": before, "best_snapshot": None}))
+            own_facts = {
+                "before": earlier.before or syncers.samples.before,
+                "scores": earlier.with_scores(syncers.samples.scores).scores,
+                "continues_fine_tune": earlier.continues_fine_tune or syncers.samples.continues_fine_tune,
+                "best_snapshot": None,
+            }
+            write_samples(folder, syncers.samples.model_copy(update=own_facts))
         if folder.summary.exists():  # the owner's own absence was no outage of the run
             setbacks = syncers.setbacks and syncers.setbacks.model_dump()
             summary = json.loads(folder.summary.read_bytes()) | {"setbacks": setbacks}

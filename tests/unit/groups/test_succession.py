@@ -2,12 +2,15 @@
 
 import math
 import time
+from contextlib import closing, nullcontext
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
 from geo_diloco.errors import TransferError
 from geo_diloco.groups.folder import GroupAddress, GroupRecord, MemberRecord, MemberSighting
+from geo_diloco.groups.runs import succession
 from geo_diloco.groups.runs.crew import GroupCrew
 from geo_diloco.groups.runs.succession import RECLAIM_S, check_has_model, patience
 from geo_diloco.runtime.wire.group import AWAITED_MAX, StandbyState
@@ -78,3 +81,21 @@ def test_a_model_is_not_collected_while_updates_are_missing():
     check_has_model(status(9))
     with pytest.raises(TransferError, match="repeat this command"):
         check_has_model(status(7))
+
+
+@pytest.mark.parametrize("was_asleep", [True, False], ids=["asleep", "cut off"])
+def test_an_owner_that_hears_another_member_first_keeps_the_trusted_ones_work(was_asleep, tmp_path, monkeypatch):
+    now = 0
+    monkeypatch.setattr(succession, "time", SimpleNamespace(monotonic=lambda: now, time=lambda: time.time() + now))
+    monkeypatch.setattr(succession, "folder_principal", Mock())
+    monkeypatch.setattr(succession, "signed_session", nullcontext)
+    reform = Mock()
+    monkeypatch.setattr("geo_diloco.tools.admin.reform.reform", reform)
+    (tmp_path / "chain.jsonl").touch()
+    crew = crew_of((ADA, OFFLINE), (BOB, OFFLINE))
+    crew.is_shared = True
+    with closing(succession.Succession(Mock(run_dir=tmp_path), crew, "lab", Mock())) as owner:
+        for now in range(600 * was_asleep, 1300, 5):
+            crew.members[1] = BOB, online() if now >= 600 else OFFLINE
+            owner.reclaim_if_lost(has_syncer=False)
+            assert reform.called == (now >= 1200)
