@@ -68,11 +68,18 @@ def _plan(request: RunRequest, note: Callable[[str], None], advice: DataAdvice |
 
 def _alternatives(error: DataError, advice: DataAdvice) -> list[Alternative]:
     from geo_diloco.training.data.sources.advice import DataRefusal
-    from geo_diloco.training.data.sources.guessing.suggestions import suggestions
+    from geo_diloco.training.data.sources.guessing.suggestions import has_media, message_rows, suggestions
+    from geo_diloco.training.data.sources.rows.messages import MediaError
 
-    if not isinstance(error, DataRefusal):
+    if isinstance(error.__cause__, MediaError):
         return []
-    return list(error.alternatives) or suggestions(advice.sample)
+    chats = message_rows(advice.messages)
+    if not isinstance(error, DataRefusal):
+        return chats
+    if error.alternatives or chats:
+        return list(error.alternatives or chats)
+    others = suggestions(advice.sample)
+    return [each for each in others if "text" in each.options] if has_media(advice.sample.rows) else others
 
 
 def _offers(request: RunRequest, alternatives: Iterable[Alternative]) -> list[_Offer]:

@@ -23,6 +23,7 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError, create_model
 from geo_diloco.config.validation import FILE_BYTES_MAX, named, parse_toml, read_toml, sentence, shown
 from geo_diloco.errors import ManifestError
 from geo_diloco.manifest import (
+    APP_FORMS,
     CHAT_REVISION,
     CODEC_CHOICES_MAX,
     FORMAT_VERSION,
@@ -550,6 +551,8 @@ def row_conflicts(rows: RowSpec, name: Callable[[str], str] = str) -> Iterator[t
     for key, conditions in (("answer_if", filter(None, [rows.answer_if])), ("untrained_if", rows.untrained_if)):
         if not all(re.fullmatch(ROW_CONDITION, each) for each in conditions):
             yield key, 'a field, a comparison and a value, such as "author=Ada"'
+    if rows.messages_form in APP_FORMS and rows.answer_if is None:
+        yield "messages_form", f"this only with {name('answer_if')}"
     if "" in rows.end_tokens:
         yield "end_tokens", "tokens that are not empty"
     given = {key for key, value in vars(rows).items() if value is not None}

@@ -162,7 +162,13 @@ class ChatSpec:
     """The version of the rules that turn rows into examples, written by `start`. A run keeps its own."""
 
 
-MessagesForm = Literal["replies", "chatgpt", "chatml", "llama3", "gemma", "zephyr", "llama2", "alpaca", "transcript"]
+MessagesForm = Literal[
+    "replies", "chatgpt", "chatml", "llama3", "gemma", "zephyr", "llama2", "alpaca", "transcript", "slack", "whatsapp"
+]
+APP_FORMS = ("slack", "whatsapp")
+"""The forms of a chat log that an app has exported."""
+LOG_TEMPLATE = "{text}"
+"""The template of a chat log's messages, unless the user gives others."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -170,7 +176,10 @@ class RowSpec:
     """How the rows of a table become examples (docs/reference/rows.md): by templates, or by naming columns."""
 
     each: str | None = field(default=None, metadata=OPTIONAL)
-    """The path of a nested list whose items are the examples. Those of parallel lists may follow after commas."""
+    """The path of a nested list whose items are the examples. Those of parallel lists may follow after commas.
+
+    With `answer_if`, it may also be the column that names each row's conversation, or `*` if the file is only one.
+    """
     best: str | None = field(default=None, metadata=OPTIONAL)
     """The path of a rating in a list, whose best item then stands for the list."""
     system: str | None = field(default=None, metadata=OPTIONAL)
@@ -184,7 +193,7 @@ class RowSpec:
     messages_field: str | None = field(default=None, metadata=OPTIONAL)
     """Empty if the row itself is the conversation."""
     messages_form: MessagesForm | None = field(default=None, metadata=OPTIONAL)
-    """The kind of tree or markup of the messages or the prompt, unless they are a list."""
+    """The kind of tree or markup of the messages or the prompt, unless they are a list; or a chat log's app."""
     prompt_field: str | None = field(default=None, metadata=OPTIONAL)
     answer_field: str | None = field(default=None, metadata=OPTIONAL)
     first_answer: bool = field(default=False, metadata=OPTIONAL)

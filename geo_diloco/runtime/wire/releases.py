@@ -6,7 +6,7 @@ import re
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
-from geo_diloco.manifest import WIRE_VERSION, RunManifest, RunRules
+from geo_diloco.manifest import APP_FORMS, WIRE_VERSION, RunManifest, RunRules
 from geo_diloco.protocol.amendments import AMENDABLE, Amended, amended_at
 from geo_diloco.protocol.amendments import FIRST_VERSION as FIRST_VERSION
 from geo_diloco.version import __version__
@@ -51,6 +51,13 @@ FEATURES = (
     RunFeature("a script's objective", "0.6.0", lambda manifest, rules: manifest.script),
     RunFeature("described rows", "0.12.0", lambda manifest, rules: any(each.rows for each in manifest.data.parts())),
     RunFeature("a base in MXFP4", "0.12.0", lambda manifest, rules: manifest.model.stored_format),
+    RunFeature(
+        "an app's chat log",
+        "0.13.0",
+        lambda manifest, rules: any(
+            each.messages_form in APP_FORMS for part in manifest.data.parts() for each in part.rows
+        ),
+    ),
 )
 """The features, oldest first. Add a row for each setting, entry or message that earlier releases would reject."""
 

@@ -88,10 +88,18 @@ def _formats(given: Mapping[str, Any]) -> dict[str, object]:
                 )
             rows |= {name: formats.pop(name)} if template == "messages" else {template: f"{{{formats.pop(name)}}}"}
     if "answer_if" in rows:
-        rows.setdefault("each", "*")
+        rows = _with_log_defaults(rows)
     if rows:
         _check(rows)
     return formats | ({"rows": [rows]} if rows else {})
+
+
+def _with_log_defaults(rows: dict[str, Any]) -> dict[str, Any]:
+    from geo_diloco.manifest import LOG_TEMPLATE
+
+    has_content = not rows.keys().isdisjoint(("prompt", "answer", "text", "messages_field"))
+    templates = {} if has_content else {"prompt": LOG_TEMPLATE, "answer": LOG_TEMPLATE}
+    return {"each": "*", **templates, **rows}
 
 
 def _check(rows: Mapping[str, Any]) -> None:

@@ -50,7 +50,10 @@ def list_files(
             remedy="leave it out, and put it into a source's folder under a name such as test.jsonl",
         )
     described = replace(part, source=part.test_source, rows=part.rows or files.descriptions())
-    test = discover(Location(part.test_source), described, vocabulary=vocabulary)
+    completes_log = advice is not None and any(each.answer_if for each in part.rows)
+    test = discover(
+        Location(part.test_source), described, vocabulary=vocabulary, advice=advice if completes_log else None
+    )
     for line in (*test.notes, f"{Path(part.test_source).name}: the held-out loss is measured on these rows"):
         note(line)
     return _with_test_files(files, test)

@@ -59,6 +59,8 @@ class Survey:
     empty: int
     is_filtered: bool = False
     """Whether `empty` includes the rows that `data.keep_rows` leaves out."""
+    answer_if: str | None = None
+    """Set for chat logs, of which `empty` counts the conversations that have no answer."""
     tokens: int
     training_share: float
     examples: list[Example] = field(default_factory=list)
@@ -84,7 +86,10 @@ class Survey:
         skipped, about = self._skipped_at(length), "" if self.is_exact else "about "
         shortened = sum(len(each) > length for each in self.examples) - skipped["too_long"]
         empty = "skipped: empty" + ", or not kept by data.keep_rows" * self.is_filtered
-        empty += ", or with a blank prompt" if self.examples else ""
+        if self.answer_if is not None:
+            empty += f", or a chat without an answer by {printable(self.answer_if)}"
+        elif self.examples:
+            empty += ", or with a blank prompt"
         found = {f"cut to {length:,} tokens": self.scale * shortened, empty: self.empty * with_empty}
         for code, count in skipped.items():
             remedy = f"; {_TEMPLATE_REMEDIES[code]}" if code in _TEMPLATE_REMEDIES else ""
@@ -93,6 +98,10 @@ class Survey:
 
     def check_usable(self, source: str, length: int) -> None:
         """Raise DataError if most conversations give no example."""
+        if self.answer_if is not None and not self.rows:
+            kept = " among those that meet data.keep_rows" if self.is_filtered else ""
+            problem = f"{source}: no message with {self.answer_if!r} answers another{kept}"
+            raise DataRefusal(problem, remedy="spell the speaker and the fields as the file does")
         if self.is_filtered and not self.rows:
             problem = f"{source}: none of the rows that were read meets data.keep_rows"
             unfiltered = Alternative("leave out the conditions", {"keep_rows": None})
@@ -144,6 +153,7 @@ def survey(files: FileList, spec: DataSpec, encoder: Encoder, *, length: int, bu
         "rows": round(read_scale * sum(each.ends for each in records)),
         "empty": round(read_scale * empty),
         "is_filtered": any(each.is_filtered for each in files.train),
+        "answer_if": next((each.reading.rows.answer_if for each in files.train if each.reading), None),
         "training_share": 1.0 if files.heldout else 1.0 - spec.heldout_share,
     }
     if files.is_chat:

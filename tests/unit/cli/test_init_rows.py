@@ -227,3 +227,30 @@ def test_the_model_sees_the_described_turns_and_is_trained_on_the_answers_with_o
     for (before, _), (answer, is_trained) in pairwise(pieces):
         number = is_trained and answer.split()[1]
         assert not number or before.endswith(f"user\n{asked(number)}<|im_end|>\n<|im_start|>assistant\n")
+
+
+def test_whatsapp_is_offered_as_a_chat_and_a_mistyped_speaker_is_corrected():
+    lines = (f"1/2/26, {n}:00 - Kim: {asked(n)}\n1/2/26, {n}:01 - Lee O'Day: {told(n)}\n" for n in range(COUNT))
+    Path("chat.txt").write_text("".join(lines))
+    refusal = init("chat.txt", "--answer-if", "sender=Lee")
+    assert "no message with 'sender=Lee' answers another" in refusal and "sender=Lee O'Day" in commands(refusal)[0]
+    retry(init("chat.txt"))
+    assert examples() == [(asked(n), told(n)) for n in range(COUNT)]
+
+
+def test_a_table_of_messages_needs_only_its_answerer_and_unanswered_chats_are_counted():
+    said = [(n, *each) for n in range(COUNT) for each in (("client", asked(n)), ("therapist", told(n)))]
+    rows = [{"transcript_id": n, "interlocutor": who, "utterance_text": text} for n, who, text in said]
+    Path("log.csv").write_bytes(table(rows[:-1]))
+    Path("unseen.jsonl").write_bytes(jsonl(rows[-2:]))
+    output = init("log.csv", "--answer-if", "interlocutor=therapist", "--test-data", "unseen.jsonl")
+    assert "1 row(s) skipped: empty, or a chat without an answer" in output
+    assert examples() == [(asked(n), told(n)) for n in range(COUNT - 1)]
+
+
+@pytest.mark.parametrize("flags", ["", "--each conversations --answer-if from=gpt --prompt {value} --answer {value}"])
+def test_rows_with_images_are_refused_without_a_way_around(flags):
+    turns = [{"from": "human", "value": "<image>\nWhat is this?"}, {"from": "gpt", "value": "A lamp."}]
+    Path("rows.jsonl").write_bytes(jsonl([{"image": f"{n}.jpg", "conversations": turns} for n in range(COUNT)]))
+    said = init("rows.jsonl", *flags.split())
+    assert "only text can be trained on" in said and not commands(said) and not Path("run.toml").exists()

@@ -48,3 +48,5 @@ class DataAdvice:
     doubts: list[Doubt] = field(default_factory=list)
     sample: RowSample = field(default_factory=lambda: RowSample([]))
     """From the table that was opened last."""
+    messages: list[dict[str, Any]] = field(default_factory=list)
+    """Rows that name a speaker, from all files of the source that was opened last."""

@@ -16,9 +16,10 @@ from geo_diloco.training.data.sources.advice import Alternative, DataAdvice, Dat
 from geo_diloco.training.data.sources.context import Context, Released
 from geo_diloco.training.data.sources.fields import NoTextError
 from geo_diloco.training.data.sources.files import Corpus, DataFile, Notes, check_encoding, printable
+from geo_diloco.training.data.sources.guessing.logs import doubt_plain_text
 from geo_diloco.training.data.sources.location import Location
 from geo_diloco.training.data.sources.probing import probe
-from geo_diloco.training.data.sources.selection import TAR_SUFFIX, is_hidden, parse_name, select
+from geo_diloco.training.data.sources.selection import TAR_SUFFIX, is_hidden, parse_name, select, without_app_files
 from geo_diloco.training.data.sources.splits import Splits
 from geo_diloco.training.data.sources.stores import matching, split_glob
 from geo_diloco.training.data.sources.stores.retries import RateLimited
@@ -47,6 +48,8 @@ def discover(
     except ValueError as error:
         raise DataError(f'data.encoding: {error}; use a name such as "cp1252" or "shift_jis"') from error
     notes = Notes()
+    if advice is not None:
+        advice.messages.clear()
     with closing(Opener(location)) as opener:
         context = Context(opener, spec, vocabulary, notes, released, advice)
         files, pattern = _list(context)
@@ -56,7 +59,7 @@ def discover(
             if (split := Splits([]).of(name.stem, prose=name.format == "text")) != "train":
                 notes.add(files[0].path, f"named like a {split} split, but trained on: the source is this one file")
         else:
-            train, heldout = select(files, notes, pattern=pattern, legacy=context.legacy)
+            train, heldout = _select(context, files, pattern)
         try:
             train, heldout = _resolve(context, train), _resolve(context, heldout)
         except DataRefusal as refusal:
@@ -73,7 +76,16 @@ def discover(
         notes.add(location.source, "the description of the rows does not apply to files without columns")
     if spec.keep_rows and not all(file.is_filtered for file in train):
         notes.add(location.source, "data.keep_rows does not apply to files without columns")
+    doubt_plain_text(context, train)
     return Corpus(location.root, train, heldout, notes.lines())
+
+
+def _select(context: Context, files: list[DataFile], pattern: str) -> tuple[list[DataFile], list[DataFile]]:
+    logs: set[str] = set()
+    if context.released is None:
+        wants_log = any(each.answer_if for each in context.spec.own_rows)
+        files, logs = without_app_files(files, context.notes, wants_log=wants_log)
+    return select(files, context.notes, pattern=pattern, legacy=context.legacy, logs=logs)
 
 
 def _globs(location: Location, files: list[DataFile], pattern: str) -> list[Alternative]:

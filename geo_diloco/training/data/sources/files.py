@@ -15,7 +15,7 @@ from geo_diloco.manifest import RowSpec
 RECORD_BYTES_MAX = 128 << 20
 SEEK_POINTS_MAX = 1024
 
-Format = Literal["text", "jsonl", "json", "csv", "parquet", "arrow", "tokens"]
+Format = Literal["text", "jsonl", "json", "csv", "parquet", "arrow", "tokens", "whatsapp"]
 Compression = Literal["gzip", "zstd", "bz2", "xz"]
 
 
@@ -90,6 +90,8 @@ class RowReading(BaseModel):
     """Each mark of quality that the first rows share, with its value. A row with another value is an error."""
     has_optional_keys: bool = False
     """Whether each row brings its own keys, so that one may be of another form than the first."""
+    is_log: bool | None = Field(default=None, exclude_if=_is_unset)
+    """Whether each row is one message. `rows.each` is then the column that names its conversation, or `*`."""
 
 
 class DataFile(BaseModel):
@@ -148,6 +150,11 @@ class DataFile(BaseModel):
         if self.reading is not None:
             return self.reading.rows.is_chat
         return self.columns is not None and self.columns.text is None
+
+    @property
+    def is_log(self) -> bool:
+        """Whether the records depend on all rows, so that a scan must begin at the first."""
+        return self.reading is not None and bool(self.reading.is_log)
 
     @property
     def is_table(self) -> bool:

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 from geo_diloco.training.data.sources.context import Context
 from geo_diloco.training.data.sources.files import SEEK_POINTS_MAX, DataFile, Format
-from geo_diloco.training.data.sources.formats import handler
+from geo_diloco.training.data.sources.formats import handler, whatsapp
 from geo_diloco.training.data.sources.formats.encoding import with_encoding
 from geo_diloco.training.data.sources.selection import parse_name
 from geo_diloco.training.data.sources.streams import FormatError, compression_of, decompressed_size, is_plain, is_sheet
@@ -37,7 +37,11 @@ def probe(context: Context, file: DataFile) -> DataFile:
             file = file.replace(format=found)
         if file.format in ("text", "jsonl", "json", "csv"):
             file = with_encoding(context, file, head)
+        if file.format == "text" and whatsapp.is_wanted(context, file, head):
+            file = file.replace(format="whatsapp")
         file = handler(file.format).probe(context, file)
+        if file.is_log:
+            return file.replace(granule=max(file.extent, 1), seek_points=())
         sequential = file.format in ("json", "csv")
         is_seekable = (is_plain(file) and not location.remote) or is_sheet(file)
         if sequential and is_seekable and file.extent > 2 * _SEEK_BYTES:

@@ -59,7 +59,7 @@ class Reader:
     def _seek(self, file: DataFile, start: int) -> _Pass:
         if self._pass is None or not self._pass.leads_to(file, start):
             self._end_pass()
-            scan = handler(file.format).scan(self._opener, file, start)
+            scan = handler(file.format).scan(self._opener, file, 0 if file.is_log else start)
             self._pass = _Pass(file, scan, start, next(scan, None))
         return self._pass
 

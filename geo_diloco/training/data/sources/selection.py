@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from typing import NamedTuple
 
 from geo_diloco.training.data.sources.files import DataFile, Format, Notes
@@ -35,6 +35,10 @@ _METADATA = re.compile(
     r"|_success|_(common_)?metadata|.*\.idx",
     re.IGNORECASE,
 )
+_SLACK_DAY = re.compile(r"((?:.*/)?)[^/]+/\d{4}-\d\d-\d\d\.json")
+_SLACK_LISTS = ("channels.json", "users.json", "org_users.json")
+_SLACK_CANVAS = "canvas_in_the_conversation.json"
+_WHATSAPP_CHAT = re.compile(r"_chat\.txt|[^/]*WhatsApp[^/]*\.txt")
 
 
 class Name(NamedTuple):
@@ -67,10 +71,33 @@ def is_training_file(path: str) -> bool:
     return name.suffix in _CODE_SUFFIXES or Splits([]).of(name.stem, prose=name.format in ("text", None)) == "train"
 
 
+def without_app_files(files: list[DataFile], notes: Notes, *, wants_log: bool) -> tuple[list[DataFile], set[str]]:
+    """Leave out what Slack and WhatsApp export beside the messages. Also return the paths of those that hold them."""
+    paths = {file.path for file in files}
+    days = {path: day[1] for path in paths if (day := _SLACK_DAY.fullmatch(path))}
+    roots = {path: root for path, root in days.items() if any(root + name in paths for name in _SLACK_LISTS)}
+    prefixes = tuple(set(roots.values()))
+    chats = {each.path: each.name for each in files if wants_log and _WHATSAPP_CHAT.fullmatch(each.member or "")}
+    archives = set(chats.values())
+    logs = roots.keys() | chats.keys()
+    kept = []
+    for file in files:
+        is_of_slack = file.path.endswith(".json") and file.path.startswith(prefixes)
+        is_of_app = is_of_slack or file.name in archives or file.path.endswith(_SLACK_CANVAS)
+        if is_of_app and file.path not in logs:
+            notes.add(file.path, "left out: a part of the export that holds no messages")
+        else:
+            kept.append(file)
+    return kept, logs
+
+
 def select(
-    files: list[DataFile], notes: Notes, *, pattern: str, legacy: bool = False
+    files: list[DataFile], notes: Notes, *, pattern: str, legacy: bool = False, logs: Container[str] = ()
 ) -> tuple[list[DataFile], list[DataFile]]:
-    """The training files and the validation files. Every other file gets a note. For `legacy`, see `Context`."""
+    """The training files and the validation files. Every other file gets a note. For `legacy`, see `Context`.
+
+    The paths in `logs` name no split, since a channel may be called `dev` or `test`.
+    """
     names = {file.path: parse_name(file.path) for file in files}
     kept = {file.path: file for file in files}
 
@@ -108,7 +135,9 @@ def select(
     elif size(is_code) * 2 < size(bool):
         drop("script beside the data", lambda path: is_code(path) and re.search(r"(^|/)(prepare|download)[^/]*$", path))
     stems = {
-        path: re.sub(r"(?i)\.(zip|tar(\.\w+)?|t[gx]z)/", "/", names[path].stem) for path in kept if not is_code(path)
+        path: re.sub(r"(?i)\.(zip|tar(\.\w+)?|t[gx]z)/", "/", names[path].stem)
+        for path in kept
+        if not is_code(path) and path not in logs
     }
     splits = Splits(stems.values())
     split_of = {path: splits.of(stem, prose=names[path].format in ("text", None)) for path, stem in stems.items()}

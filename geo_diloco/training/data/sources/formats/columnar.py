@@ -91,6 +91,8 @@ def _entries(file: DataFile, start: int, batches: _Batches) -> Scan:
                 yield from rows.entries(position, partial(_row, file, batch, index))
             else:
                 yield position, partial(_record, file, batch, index, position if file.format == "parquet" else None)
+    if rows is not None:
+        yield from rows.remaining()
 
 
 def probe(context: Context, file: DataFile) -> DataFile:

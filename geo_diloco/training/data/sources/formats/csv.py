@@ -138,6 +138,7 @@ def _scan_described(opener: Opener, file: DataFile, start: int, header: list[str
     rows = tables.RowScan(file, start)
     for position, row in _data_rows(opener, file, start, header):
         yield from rows.entries(position, partial(load, position, row))
+    yield from rows.remaining()
 
 
 def probe(context: Context, file: DataFile) -> DataFile:

@@ -188,6 +188,7 @@ def scan(opener: Opener, file: DataFile, start: int) -> Scan:
     for position, data in _rows(opener, file, start):
         span = len(data) if file.format == "json" else 0  # JSON Lines are not read from before `start`
         yield from rows.entries(position, partial(load, position, data), span)
+    yield from rows.remaining()
 
 
 def probe(context: Context, file: DataFile) -> DataFile:

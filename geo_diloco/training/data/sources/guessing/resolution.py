@@ -15,8 +15,8 @@ from geo_diloco.training.data.sources.advice import Alternative, RowSample
 from geo_diloco.training.data.sources.context import Context
 from geo_diloco.training.data.sources.conventions.unread import is_harmless_name
 from geo_diloco.training.data.sources.files import Conversation, DataFile, RowReading
-from geo_diloco.training.data.sources.guessing import guess
-from geo_diloco.training.data.sources.guessing.review import review
+from geo_diloco.training.data.sources.guessing import guess, logs
+from geo_diloco.training.data.sources.guessing.review import check_media, review
 from geo_diloco.training.data.sources.guessing.suggestions import field_paths
 from geo_diloco.training.data.sources.rows import filters
 from geo_diloco.training.data.sources.rows.examples import RowReader, required_paths
@@ -41,7 +41,14 @@ def resolve(context: Context, file: DataFile, kinds: Mapping[str, fields.Kind], 
 
     if context.advice is not None:
         context.advice.sample = RowSample(rows(), None if spec.own_rows else file.under)
-    if (stated := _stated(spec, file, kinds, rows)) is not None:
+        logs.collect(context, file, rows())
+    if any(each.answer_if for each in spec.own_rows) and rows() in ([], [[]]):
+        return file.replace(extent=0)
+    if (stated := _stated(context, file, kinds, rows)) is not None:
+        if stated.answer_if and context.advice is not None:
+            context.advice.doubts += logs.order_doubts(stated, context, file, rows())
+        if stated.answer_if and logs.is_log(stated, rows()):
+            return _read_as_log(stated, context, file, rows())
         try:
             return _read_as(stated, context, file, kinds, rows, is_new=False)
         except FormatError:
@@ -67,11 +74,9 @@ def _read_as(
         described = replace(described, end_tokens=described.end_tokens or _end_tokens(described, rows()))
     described = replace(described, files=())
     reading = RowReading(rows=described, keep=spec.keep_rows or (), ignored=_removed_fields(spec))
-    for path in map(filters.path_of, reading.keep):
-        if not _has_field(described, path, rows()):
-            unfiltered = Alternative("leave out the conditions", {"keep_rows": None})
-            problem = f"no column {path!r} ({_found(rows())})"
-            raise fields.NoTextError(problem, remedy="name one of them in data.keep_rows", alternatives=[unfiltered])
+    _check_conditions(described, reading.keep, rows)
+    if is_init and described.prompt is not None:
+        check_media(reading, rows())
     is_plain = described == RowSpec(text_field=described.text_field, guessed=True) and not reading.keep
     is_one_column = is_plain and kinds.get(described.text_field or "") in ("text", "tokens", "null")
     has_others = any(name != described.text_field and not is_harmless_name(name) for name in kinds)
@@ -82,15 +87,49 @@ def _read_as(
     return file.replace(reading=reading.model_copy(update={"has_optional_keys": file.format in ("json", "jsonl")}))
 
 
-def _stated(spec: DataSpec, file: DataFile, kinds: Mapping[str, fields.Kind], rows: Rows) -> RowSpec | None:
+def _read_as_log(described: RowSpec, context: Context, file: DataFile, rows: list[Any]) -> DataFile:
+    spec = context.spec
+    described = replace(described, files=())
+    reading = RowReading(rows=described, keep=spec.keep_rows or (), ignored=_removed_fields(spec), is_log=True)
+    as_list = replace(described, each=ALL_VALUES)
+    listed = [logs.messages_of(rows)]
+    if described.messages_form != "slack":
+        _check_conditions(as_list, reading.keep, listed.copy)
+    if context.advice is not None and described.messages_form is None:
+        check_media(reading.model_copy(update={"rows": as_list}), listed)
+    context.notes.add(file.path, f"reading {logs.reading_text(described)}")
+    return file.replace(reading=reading)
+
+
+def _check_conditions(described: RowSpec, conditions: tuple[str, ...], rows: Rows) -> None:
+    for path in map(filters.path_of, conditions):
+        if not _has_field(described, path, rows()):
+            unfiltered = Alternative("leave out the conditions", {"keep_rows": None})
+            problem = f"no column {path!r} ({_found(rows())})"
+            raise fields.NoTextError(problem, remedy="name one of them in data.keep_rows", alternatives=[unfiltered])
+
+
+def _stated(context: Context, file: DataFile, kinds: Mapping[str, fields.Kind], rows: Rows) -> RowSpec | None:
     """Return the manifest's description of this file, or None if it may be guessed. Raises FormatError."""
+    spec = context.spec
     complete = [each for each in spec.rows if each.is_complete and not _is_overruled(each, spec)]
     complete.sort(key=lambda each: (file.path not in each.files, bool(each.files)))
     misfits = []
-    for described in complete:
-        if not (misfit := _misfit(described, kinds, rows)):
+    unanswered = []
+    for stated in complete:
+        described = logs.fitted(stated, context, file, rows()) if stated.answer_if else stated
+        is_log = described.answer_if is not None and logs.is_log(described, rows())
+        tried = replace(described, each=ALL_VALUES) if is_log else described
+        sample = [logs.messages_of(rows())].copy if is_log else rows
+        may_lack_fields = described.messages_form == "slack"  # a day may have only notices, or only bots
+        if not may_lack_fields and (misfit := _misfit(tried, kinds, sample)):
+            misfits += [] if described.guessed else [misfit]
+        elif described.answer_if is None or any(map(len, _contents(tried, sample()))):
             return described
-        misfits += [] if described.guessed else [misfit]
+        else:
+            unanswered.append(described)
+    if unanswered:  # such as a quiet day, which is counted when it is read
+        return unanswered[0]
     if misfits:
         raise fields.NoTextError(
             f"{misfits[0]} ({_found(rows())})",
@@ -111,8 +150,6 @@ def _misfit(described: RowSpec, kinds: Mapping[str, fields.Kind], rows: Rows) ->
     """Return why a description does not fit a file, or ""."""
     if kinds.get(described.text_field or "") in ("text", "tokens") and described.each is None:
         return ""
-    if described.answer_if and described.each == ALL_VALUES and not isinstance(rows()[0], list):
-        return "the messages of a chat log must be one JSON list"
     if described.each is not None and not any(_scopes(replace(described, best=None), rows())):
         return f"no row has an item in {described.each!r}"
     if described.best is not None and not any(_scopes(described, rows())):
@@ -121,7 +158,7 @@ def _misfit(described: RowSpec, kinds: Mapping[str, fields.Kind], rows: Rows) ->
     is_blank_column = [first_key(kinds, path) == path and not described.guessed for path in missing]
     if not all(is_blank_column):
         return f"no row has the field {missing[is_blank_column.index(False)]!r}"
-    if described.guessed or described.answer_if is not None:
+    if described.guessed:
         return "" if any(map(len, _contents(described, rows()))) else "no row gives an example"
     return ""
 
@@ -169,4 +206,4 @@ def _end_tokens(described: RowSpec, rows: list[Any]) -> tuple[str, ...]:
 
 
 def _found(rows: list[Any]) -> str:
-    return "found: " + ", ".join(repr(path[:60]) for path in field_paths(rows)[:20])
+    return "found: " + ", ".join(repr(path[:60]) for path in field_paths(logs.messages_of(rows) or rows)[:20])

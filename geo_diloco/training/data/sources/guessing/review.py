@@ -15,16 +15,31 @@ from geo_diloco.training.data.sources.context import Context
 from geo_diloco.training.data.sources.conventions import checks
 from geo_diloco.training.data.sources.conventions.unread import Unread, unread_fields
 from geo_diloco.training.data.sources.files import DataFile, RowReading
-from geo_diloco.training.data.sources.guessing.suggestions import chat_logs, is_answer_name, shortened, suggestions
+from geo_diloco.training.data.sources.guessing.suggestions import (
+    chat_logs,
+    has_media,
+    is_answer_name,
+    shortened,
+    suggestions,
+)
 from geo_diloco.training.data.sources.rows import filters
 from geo_diloco.training.data.sources.rows.examples import RowReader, required_paths
-from geo_diloco.training.data.sources.rows.messages import key_of
-from geo_diloco.training.data.sources.rows.scopes import ALL_VALUES, LOWEST
+from geo_diloco.training.data.sources.rows.messages import IMAGES, MediaError, key_of
+from geo_diloco.training.data.sources.rows.scopes import LOWEST
 from geo_diloco.training.data.sources.streams import FormatError
 
 DOUBTED_SHARE = 0.3
 """A guess is doubted if it leaves out this part of the rows' text."""
 _OTHER_ANSWER = re.compile(r"rejected|non_preferred|incorrect|wrong")
+_MEDIA_MARK = re.compile(r"<\|?(image|audio|video)[ _]?\d*\|?>")
+
+
+def check_media(reading: RowReading, rows: list[Any]) -> None:
+    """Raise MediaError if an example has the mark, such as `<image>`, that stands for a picture of its row."""
+    texts = _Texts(reading)
+    for row in shortened(rows):
+        if has_media(row if isinstance(row, list) else [row]) and _MEDIA_MARK.search(texts.of(row)):
+            raise MediaError(f"a row {IMAGES}")
 
 
 def review(context: Context, file: DataFile, reading: RowReading, rows: list[Any], *, is_new: bool) -> RowReading:
@@ -138,8 +153,7 @@ def _doubts(context: Context, file: DataFile, described: RowSpec, unread: list[U
     assert context.advice is not None
     sample = context.advice.sample
     where = context.opener.location.describe(file.path)
-    is_one_list = file.container == "array"
-    if not described.is_chat and (logs := chat_logs(sample._replace(under=ALL_VALUES) if is_one_list else sample)):
+    if not described.is_chat and (logs := chat_logs(sample)):
         problem = f"{where}: the rows look like the messages of a chat, but each would be a text by itself"
         return [Doubt(problem, logs, file.path)]
     lost = [each for each in unread if not _OTHER_ANSWER.search(key_of(each.path)) and not _is_copy(each, read)]

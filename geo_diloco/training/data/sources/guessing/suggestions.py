@@ -6,14 +6,15 @@ import re
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass, field
-from itertools import islice
+from itertools import islice, pairwise
 from typing import Any
 
 from geo_diloco.training.data.sources.advice import Alternative, RowSample
 from geo_diloco.training.data.sources.conventions.unread import is_harmless_name
 from geo_diloco.training.data.sources.rows import filters, messages
+from geo_diloco.training.data.sources.rows.columns import MEDIA_NAMES
 from geo_diloco.training.data.sources.rows.messages import is_blank, key_of, parse_nested
-from geo_diloco.training.data.sources.rows.scopes import ALL_VALUES, LOWEST, Keys
+from geo_diloco.training.data.sources.rows.scopes import LOWEST, Keys
 
 ITEMS_MAX = 100
 FIELDS_MAX = 200
@@ -26,9 +27,14 @@ _NO_ANSWER = (
     r"rejected|incorrect|wrong|distractor\d?|plausible|critique|rationale|review|span|start|end|test|system|toks"
 )
 _RATING = r"score|rating|reward|votes?|upvotes|rank"
-_SPEAKER = r"author|speaker|sender|from|role|user|username|who"
-_ASSISTANT = r"assistant|gpt|bot|agent|model|ai"
+_SPEAKER = r"author|speaker|sender|from|role|user|username|who|interlocutor|participant"
+_ASSISTANT = r"assistant|gpt|bot|agent|model|ai|support|operator|therapist|counsell?or|tutor"
 _CONTENT = r"content|text|message|body|utterance|value"
+_MESSAGE = rf"((message|utterance|msg|chat)_?)?({_CONTENT}|msg)"
+_CONVERSATION = (
+    r"(conversation|conv|convo|dialog(ue)?|chat|thread|session|ticket|transcript|case|channel|room)"
+    r"(_?(id|uuid|no|nr|number|#))?"
+)
 
 
 @dataclass
@@ -53,6 +59,10 @@ class _Field:
     @property
     def is_wordy(self) -> bool:
         return any(isinstance(each, str) and (" " in each.strip() or not each.isascii()) for each in self.values)
+
+    @property
+    def is_time(self) -> bool:
+        return all(re.fullmatch(r".{0,30}\d([:.]| h )\d\d.{0,30}", str(each)) for each in self.values)
 
     @property
     def repeats(self) -> bool:
@@ -123,7 +133,7 @@ def suggestions(sample: RowSample) -> list[Alternative]:
     texts.sort(key=lambda each: -each.size)
     plain = [_described(f"read {each.path!r} as plain text", each, text=_named(each, each)) for each in texts[:1]]
     chats = [*_conversations(sample), *chat_logs(sample)]
-    return [*chats, *([] if chats else [*chat_logs(sample._replace(under=ALL_VALUES)), *_pairs(found)]), *plain]
+    return [*chats, *([] if chats else _pairs(found)), *plain]
 
 
 def _conversations(sample: RowSample) -> Iterator[Alternative]:
@@ -142,32 +152,98 @@ def _conversations(sample: RowSample) -> Iterator[Alternative]:
         yield Alternative(f"train on the conversations in {name!r}", {"messages_field": name})
 
 
-def chat_logs(sample: RowSample) -> list[Alternative]:
-    """Describe a list of messages with named speakers. Its answers are a bot's, or else those of the main replier."""
-    found = [each for each in _fields(sample) if each.lists]
-    contents = [each for each in found if re.fullmatch(_CONTENT, key_of(each.keys[-1])) and each.is_wordy]
-    if not contents:
+def has_media(rows: list[Any]) -> bool:
+    """Return whether a row comes with a picture or a recording. A link to one is usual in any catalogue."""
+    names = set(MEDIA_NAMES) - {"image_url"}
+    cells = (cell for row in rows if isinstance(row, dict) for cell in row.items())
+    return any(key_of(name) in names and not is_blank(parse_nested(value)) for name, value in cells)
+
+
+def has_speakers(rows: list[dict[str, Any]]) -> bool:
+    return any(_has_word(name, f"{_SPEAKER}|bot") for name in {name for row in rows for name in row})
+
+
+def conversation_column(rows: list[dict[str, Any]]) -> str | None:
+    """Return the column that names each message's conversation. Of a channel and its threads, that is the thread."""
+    named = [each for each in _columns(rows) if re.fullmatch(_CONVERSATION, key_of("_".join(each.keys)))]
+    counts = {each.path: len(set(map(str, each.values))) for each in named}
+    first = {each.path for each in _columns([row for row in rows if not all(map(is_blank, row.values()))][:1])}
+    shared = [path for path, count in counts.items() if count < len(rows) and path in first]
+    return max(shared, key=counts.__getitem__, default=None)
+
+
+def content_template(rows: list[dict[str, Any]]) -> str | None:
+    content = _content(_columns(rows))
+    return None if content is None else _named(content, content)
+
+
+def message_rows(rows: list[dict[str, Any]]) -> list[Alternative]:
+    """Describe rows that are one message each, unless they are the nodes of trees, whose order means nothing."""
+    found = _columns(rows)
+    if any(key_of(each.path) == "parent_id" for each in found):
         return []
-    content = min(contents, key=lambda each: (len(each.keys), -each.size))
+    column = conversation_column(rows)
+    each = {} if column is None else {"each": column}
+    return [Alternative(purpose, {**each, **options}) for purpose, options in _by_speaker(found)]
+
+
+def chat_logs(sample: RowSample) -> list[Alternative]:
+    """Describe a nested list of messages."""
+    return _by_speaker([each for each in _fields(sample) if each.lists])
+
+
+def _columns(rows: list[dict[str, Any]]) -> list[_Field]:
+    return [each for each in _fields(RowSample(rows)) if not each.lists]
+
+
+def _content(found: list[_Field]) -> _Field | None:
+    contents = [each for each in found if re.fullmatch(_MESSAGE, key_of(each.keys[-1])) and each.is_wordy]
+    return min(contents, key=lambda each: (len(each.keys), -each.size), default=None)
+
+
+def _takes_turns(speaker: _Field) -> bool:
+    """Return whether speakers come back, as the authors of sorted poems or of single reviews do not."""
+    counts = Counter(map(str, speaker.values))
+    changes = sum(before != after for before, after in pairwise(speaker.values))
+    has_regular = max(counts.values()) >= len(speaker.values) / 3
+    return changes >= len(counts) > 1 and (speaker.repeats or has_regular)
+
+
+def _by_speaker(found: list[_Field]) -> list[Alternative]:
+    """Describe messages with named speakers. The answers are a bot's, or else those of the main replier."""
+    if (content := _content(found)) is None:
+        return []
     beside = [each for each in found if each.holder == content.holder and each is not content]
-    repeating = [each for each in beside if each.repeats and len(set(map(str, each.values))) > 1]
+    repeating = [each for each in beside if _takes_turns(each)]
     bots = [each for each in repeating if _has_word(each.keys[-1], "bot")]
     speakers = [each for each in repeating if any(_has_word(key, _SPEAKER) for key in each.keys[len(each.holder) :])]
     if not bots and not speakers:
         return []
-    if any(each.is_wordy and each.size > content.size / 2 for each in beside if each not in repeating):
+    other_texts = [each for each in beside if each.is_wordy and not (each.repeats or each.is_time or each in speakers)]
+    if any(each.size > content.size / 2 for each in other_texts):
         return []
-    speaker = bots[0] if bots else min(speakers, key=lambda each: (not each.is_text, _has_word(each.keys[-1], "id")))
-    first, *later = map(str, speaker.values)
-    repliers = Counter(each for each in later if each != first)
-    replier = max(repliers, key=lambda name: (_has_word(name, _ASSISTANT), repliers[name]))
-    names = ["true"] if bots else [replier] + [first] * (not _has_word(replier, _ASSISTANT))
+    speaker = bots[0] if bots else min(speakers, key=_unlikeliness_as_speaker)
+    names = ["true"] if bots else _answerers(speaker)
     said = _named(content, content)
     conditions = [f"{'.'.join(speaker.keys[len(speaker.holder) :])}={name}" for name in names]
     return [
         _described(f"train on the messages with {each} as answers", content, prompt=said, answer=said, answer_if=each)
         for each in conditions
     ]
+
+
+def _unlikeliness_as_speaker(each: _Field) -> tuple[bool, ...]:
+    names_assistant = any(_has_word(name, _ASSISTANT) for name in set(map(str, each.values)))
+    return not names_assistant, not each.is_text, _has_word(each.keys[-1], "id")
+
+
+def _answerers(speaker: _Field) -> list[str]:
+    counts = Counter(str(each).strip() for each in speaker.values)
+    first = next(iter(counts))
+    by_count = [name for name, _ in counts.most_common()]
+    assistants = [name for name in by_count if _has_word(name, _ASSISTANT)]
+    repliers = [name for name in by_count if name != first]
+    return assistants[:1] or [*repliers[:1], first]
 
 
 def _pairs(found: list[_Field]) -> Iterator[Alternative]:

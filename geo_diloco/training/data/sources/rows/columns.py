@@ -35,7 +35,7 @@ class ColumnReader:
         if not turns:
             return {"messages": []}
         if any(not is_blank(parse_nested(row[name])) for name in row if key_of(str(name)) in MEDIA_NAMES):
-            raise FormatError(messages.IMAGES)
+            raise messages.MediaError(messages.IMAGES)
         reasoning = messages.to_text(row.get(rows.reasoning_field)).strip()
         if reasoning and turns[-1]["role"] == "assistant" and reasoning not in turns[-1]["content"]:
             turns[-1].setdefault("reasoning_content", reasoning.removeprefix("<think>").removesuffix("</think>"))

@@ -104,7 +104,7 @@ class RowReader:
         return [[Scope((row,))]] if self._each is None else self._each.groups((row,))
 
     def _records_of(self, group: list[Scope]) -> Iterable[CorpusRecord]:
-        return map(self._record, group) if self._rows.answer_if is None else self._dialogues(group)
+        return map(self._record, group) if self._rows.answer_if is None else self._listed_log(group)
 
     def _record(self, scope: Scope) -> CorpusRecord:
         rows = self._rows
@@ -112,16 +112,16 @@ class RowReader:
             if (rated := with_best(scope, rows.best)) is None:
                 return EMPTY
             scope = rated
-        if not self._is_kept(scope):
+        if not self.is_kept(scope):
             return EMPTY
         if rows.text is not None:
             return self._document(self._text.render(scope))
         if rows.prompt is not None:
             question = {"role": "user", "content": self._prompt.render(scope)}
             answer = {"role": "assistant", "content": self._answer.render(scope)}
-            return self._chat(scope, {"messages": [question, answer]})
+            return self._chat(self.system(scope), {"messages": [question, answer]})
         if rows.text_field is None:
-            record = self._chat(scope, self._columns.conversation(scope))
+            record = self._chat(self.system(scope), self._columns.conversation(scope))
         else:
             record = record_of(scope.find(keys_of(rows.text_field)), rows.text_field)
             record = self._document(record.content) if isinstance(record.content, str) else record
@@ -129,7 +129,7 @@ class RowReader:
             self._check_form(scope.levels[-1])
         return record
 
-    def _is_kept(self, scope: Scope) -> bool:
+    def is_kept(self, scope: Scope) -> bool:
         if self._reading.keep and not _meets(scope, self._reading.keep):
             return False
         for path, usual in self._reading.marks:
@@ -152,9 +152,12 @@ class RowReader:
         if is_other:
             raise FormatError(f"has no {paths[0]!r}, unlike the first rows; correct or remove it")
 
-    def _dialogues(self, log: list[Scope]) -> Iterator[CorpusRecord]:
-        """Read the items of a list as the messages of a chat log."""
-        said = (self._said(scope) for scope in log if self._is_kept(scope))
+    def _listed_log(self, log: list[Scope]) -> Iterable[CorpusRecord]:
+        said = (self.said(scope) for scope in log if self.is_kept(scope))
+        return self.dialogues(said, self.system(log[0])) if log else ()
+
+    def dialogues(self, said: Iterable[tuple[str, str]], system: str) -> Iterator[CorpusRecord]:
+        """Yield the examples of one conversation of a chat log, given the role and the text of each message."""
         runs = groupby((each for each in said if not is_blank(each[1])), itemgetter(0))
         turns = [{"role": role, "content": "\n".join(text for _, text in run)} for role, run in runs]
         if turns and turns[0]["role"] == "assistant":
@@ -162,9 +165,12 @@ class RowReader:
         del turns[len(turns) - len(turns) % 2 :]
         size = DIALOGUE_TURNS_MAX if len(turns) <= DIALOGUE_TURNS_MAX else 2
         for start in range(0, len(turns), size):
-            yield self._chat(log[0], {"messages": turns[start : start + size]})
+            yield self._chat(system, {"messages": turns[start : start + size]})
 
-    def _said(self, scope: Scope) -> tuple[str, str]:
+    def system(self, scope: Scope) -> str:
+        return self._system.render(scope)
+
+    def said(self, scope: Scope) -> tuple[str, str]:
         if _meets(scope, [self._rows.answer_if or ""]):
             return "assistant", self._answer.render(scope)
         return "user", self._prompt.render(scope)
@@ -173,15 +179,17 @@ class RowReader:
         text = self._without_end(text)
         return EMPTY if is_blank(text) else CorpusRecord(text, True)
 
-    def _chat(self, scope: Scope, conversation: dict[str, Any]) -> CorpusRecord:
+    def _chat(self, system: str, conversation: dict[str, Any]) -> CorpusRecord:
         turns: list[Message] = conversation["messages"]
         if not turns or any(each["role"] == "user" and not each["content"].strip() for each in turns):
             return EMPTY
         if self._rows.end_tokens:
             for turn in turns:
                 turn["content"] = self._without_end(turn["content"])
-        if self._rows.system is not None and not is_blank(system := self._system.render(scope)):
-            turns[: turns[0]["role"] == "system"] = [{"role": "system", "content": system}]
+        if not is_blank(system):
+            if turns[0]["role"] == "system":
+                del turns[0]
+            turns.insert(0, {"role": "system", "content": system})
         return CorpusRecord(Conversation(_ENCODER.encode(conversation).encode("utf-8", "replace")), True)
 
     def _without_end(self, text: str) -> str:

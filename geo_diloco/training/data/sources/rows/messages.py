@@ -47,6 +47,10 @@ _SPEAKER = re.compile(r"(?:^\s*(?:### )?|\n\n|### )(System|Human|User|Assistant)
 _LITERAL_CHARACTERS_MAX = 1 << 22
 
 
+class MediaError(FormatError):
+    """A row whose answer may depend on more than its text. No other description of it would help."""
+
+
 @lru_cache(maxsize=4096)
 def key_of(name: str) -> str:
     """Return a column or key name in lower case, with underscores between its words."""
@@ -190,7 +194,7 @@ class _Parts:
     def _add(self, part: dict[str, Any]) -> None:
         kind = key_of(str(part.get("type", "")))
         if any(map(_MEDIA_PART.search, [kind] if kind else part)):
-            raise FormatError(IMAGES)
+            raise MediaError(IMAGES)
         if kind in ("thinking", "reasoning") or part.get("thought") is True:
             self.reasoning += to_text(first_of(part, ("thinking", *_CONTENT_KEYS)))
         elif (call := part if kind == "tool_use" else first_of(part, ("functioncall", "function_call"))) is not None:
@@ -215,7 +219,7 @@ def _convert(item: dict[str, Any]) -> Iterator[Message]:
     if role is None:
         raise FormatError(f"has the role {spelling!r:.40}; rename it to system, user, assistant or tool")
     if not is_blank(first_of(item, ("images", "image"))):
-        raise FormatError(IMAGES)
+        raise MediaError(IMAGES)
     if content is None and role in ("system", "user") and (others := sorted(item.keys() - {*_ROLE_KEYS, "name", "id"})):
         raise FormatError(f"has a message with {others[0][:40]!r} and no text; put its text under 'content'")
     if role == "call":
