@@ -9,6 +9,7 @@ import contextlib
 import json
 import os
 import re
+import sys
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from functools import lru_cache
@@ -18,6 +19,7 @@ from typing import Any
 import torch
 from torch import nn
 
+from geo_diloco.common.model_names import refuse_gguf, refuse_only_gguf
 from geo_diloco.errors import ModelError
 from geo_diloco.manifest import ModelSpec, RunManifest, names_code
 from geo_diloco.training.models.base_reader import MXFP4
@@ -55,6 +57,8 @@ def load_pretrained(spec: ModelSpec, dtype: torch.dtype = torch.float32) -> nn.M
     if spec.architecture is not None:
         return load_with_head(spec, dtype)[0]
     config, revision = _load_config(spec)
+    if revision is not None:
+        weight_files(replace(spec, revision=revision))  # transformers would download them with its own bar
     try:
         with no_progress_bar():
             model: nn.Module = auto_class(config).from_pretrained(
@@ -128,6 +132,7 @@ def weight_files(spec: ModelSpec) -> list[Path]:
     elif files[0] is None:
         files = [find_file(spec, "model.safetensors", required=True)]
     if None in files:
+        _refuse_gguf_source(spec)
         raise ModelError(
             f"model.pretrained = {spec.pretrained!r} lacks model.safetensors or its shards, which this run needs; "
             "write them with `save_pretrained`"
@@ -222,7 +227,7 @@ def find_file(spec: ModelSpec, file: str, *, required: bool = False) -> Path | N
         path = Path(os.path.expanduser(name), file)
         return path if os.path.isfile(path) else None
     try:
-        return Path(hf_hub_download(name, file, revision=spec.revision))
+        return Path(hf_hub_download(name, file, revision=spec.revision, tqdm_class=_download_bar()))
     except Exception as error:  # the hub client lets its HTTP library's errors through
         if required and isinstance(error, LocalEntryNotFoundError):
             raise ModelError(
@@ -231,15 +236,53 @@ def find_file(spec: ModelSpec, file: str, *, required: bool = False) -> Path | N
             ) from error
         if isinstance(error, EntryNotFoundError) and file != "config.json":
             return None
+        if isinstance(error, EntryNotFoundError) and not isinstance(error, LocalEntryNotFoundError):
+            _refuse_gguf_source(spec)
         raise ModelError(
             f"model.pretrained = {name!r}: no folder has this name, and the hub did not provide it "
             f"({one_line(error)}); check the name, revision and network, and set HF_TOKEN for a gated model"
         ) from error
 
 
+@lru_cache(maxsize=1)
+def _download_bar() -> Any:
+    """Return a class of bars that leave no line behind, and that work below a live view of Rich.
+
+    Such a view replaces stderr by a proxy, which would print each update as a new line.
+    """
+    from huggingface_hub.utils.tqdm import tqdm
+
+    base: Any = tqdm
+
+    class DownloadBar(base):  # type: ignore[misc]
+        def __init__(self, *arguments: Any, **options: Any) -> None:
+            if terminal := getattr(sys.stderr, "rich_proxied_file", None):
+                options |= {"file": terminal, "position": (options.get("position") or 0) + 1}
+            super().__init__(*arguments, **options | {"leave": False, "dynamic_ncols": True})
+
+    return DownloadBar
+
+
+def _refuse_gguf_source(spec: ModelSpec) -> None:
+    """Raise ModelError if the file, folder or repository holds the model only as GGUF."""
+    from huggingface_hub import list_repo_files
+
+    name = str(spec.pretrained)
+    refuse_gguf(name)
+    if not is_hub_name(name):
+        return
+    try:
+        files = list_repo_files(name, revision=spec.revision)
+    except Exception:  # the download of a file explains what is wrong
+        return
+    refuse_only_gguf(name, files)
+
+
 def _load_config(spec: ModelSpec, *, any_head: bool = False) -> tuple[Any, str | None]:
     """Return the config and, for a hub model, its commit."""
     label, on_hub = f"model.pretrained = {spec.pretrained!r}", is_hub_name(str(spec.pretrained))
+    if not on_hub or "gguf" in str(spec.pretrained).lower():  # many such repositories have a config.json too
+        _refuse_gguf_source(spec)
     path = find_file(spec, "config.json")
     if path is None:
         raise ModelError(f"{label}: no folder with a config.json; make one by save_pretrained, or give a hub name")
