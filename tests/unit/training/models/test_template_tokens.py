@@ -91,6 +91,20 @@ def test_an_adapter_that_is_continued_on_plain_text_keeps_its_template_and_gener
     assert 'PARAMETER stop "<|im_end|>"' in (tmp_path / "merged/Modelfile").read_text()
 
 
+@pytest.mark.parametrize("lora", [SMALL_LORA, None], ids=["lora", "full"])
+def test_a_base_whose_tokenizer_outgrows_it_is_exported_with_a_row_for_each_token(tmp_path, lora):
+    tiny_model(vocab_size=SIZE).save_pretrained(tmp_path / "base")
+    tokenizer = tiny_tokenizer()
+    tokenizer.add_tokens(["<ask>", "<say>"], special_tokens=True)
+    tokenizer.save_pretrained(tmp_path / "base")
+    manifest, model, assets = founded(tmp_path, template=None, lora=lora)
+    train(model)
+    expected = logits(model)
+    write_model(model, manifest, tmp_path / "out", assets=assets, merge=True)
+    assert AutoTokenizer.from_pretrained(tmp_path / "out").encode("<ask><say>") == [SIZE, SIZE + 1]
+    torch.testing.assert_close(logits(AutoModelForCausalLM.from_pretrained(tmp_path / "out")), expected)
+
+
 def test_all_weights_are_trained_with_the_added_rows(tmp_path):
     base = save_base(tmp_path / "base", tiny_model(vocab_size=SIZE))
     manifest, model, assets = founded(tmp_path, lora=None)
