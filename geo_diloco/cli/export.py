@@ -10,6 +10,7 @@ from typing import Annotated, Any
 import typer
 
 from geo_diloco.cli import options
+from geo_diloco.cli.gguf import GgufType, add_gguf, converter_for
 from geo_diloco.cli.monitor.notices import keep_talking
 from geo_diloco.cli.runs import SERVERS, locate
 from geo_diloco.runtime.wire.invite_source import FROM_ENVIRONMENT
@@ -39,17 +40,22 @@ def export(
     show_rows: Annotated[
         bool, typer.Option("--show-rows", help="Let the model card show held-out rows, even of a private run.")
     ] = False,
+    gguf: GgufType = None,
 ) -> None:
     """Write the merged model and its tokenizer as a folder for transformers' from_pretrained."""
-    from geo_diloco.node import export as export_run
-
+    source = locate(run_dir, newest=True) if snapshot is None else locate(run_dir, SERVERS)
+    converter = converter_for(gguf)
+    merge = merge or converter is not None
     flags: dict[str, Any] = {"dtype": dtype, "contacts": contacts, "snapshot": snapshot, "merge": merge or None}
     flags |= {"show_rows": show_rows or None, "adapter_scale": adapter_scale}
     given = {name: value for name, value in flags.items() if value is not None}
     with keep_talking("exporting"):
-        source = locate(run_dir, newest=True) if snapshot is None else locate(run_dir, SERVERS)
+        from geo_diloco.node import export as export_run
+
         written = export_run(Path(source), to, **given)
     options.answer(f"wrote {written}")
+    if converter is not None:
+        add_gguf(converter, to, "repeat this command with another --to")
 
 
 def snapshots(

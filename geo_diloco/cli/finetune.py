@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from geo_diloco.cli import options
+from geo_diloco.cli.gguf import GgufType, add_gguf, converter_for
 from geo_diloco.cli.group_run import Detach, result_lines, serving
 from geo_diloco.cli.init_advice import CommandOf, advised
 from geo_diloco.cli.monitor.notices import keep_talking
@@ -25,6 +26,7 @@ from geo_diloco.tools.planning.request import RunRequest
 if TYPE_CHECKING:
     from geo_diloco.groups.runs.serving import ServedRun, ServingChoices
     from geo_diloco.manifest import RunManifest
+    from geo_diloco.training.gguf.converter import GgufConverter
 
 _NOT_FLAGS = (
     *("model", "data", "device", "lora", "private", "from_run"),
@@ -47,6 +49,7 @@ def finetune(
     ],
     group: Annotated[str | None, typer.Option(help="Also train on the members of this group.")] = None,
     to: Annotated[Path | None, typer.Option(help="Folder for the model. [default: named after model and data]")] = None,
+    gguf: GgufType = None,
     detach: Detach = False,
     lora: Annotated[
         bool | None, typer.Option("--lora/--no-lora", help="Train adapters, or all weights. [default: lora]")
@@ -67,7 +70,7 @@ def finetune(
 
     request = RunRequest(model=model, data=data, **{name: flags.pop(name) for name in _REQUEST_FLAGS})
     request = replace(request, lora=not request.from_scratch if lora is None else lora)
-    more_words = flag_words({"group": group, "to": to, "detach": detach or None} | flags)
+    more_words = flag_words({"group": group, "to": to, "gguf": gguf, "detach": detach or None} | flags)
     config = peer_config(flags.pop("config"), log_level="info" if verbose else None, **flags)
     _check_sources([source_path(each) for each in (*data, request.test_data) if each])
     _check_target(to or _free_folder("model"))
@@ -78,7 +81,7 @@ def finetune(
         detaches=detach,
     )
     check_request(request)
-    _run(request, choices, to, lambda other, is_repeated: finetune_command(other, more_words))
+    _run(request, choices, to, converter_for(gguf), lambda other, is_repeated: finetune_command(other, more_words))
 
 
 options.add_flags(finetune, request=_REQUEST_FLAGS, settings=_SETTINGS)
@@ -90,7 +93,13 @@ def finetune_command(request: RunRequest, more_words: list[str]) -> str:
     return command_line([*words, *request_words(request, _REQUEST_FLAGS), *more_words])
 
 
-def _run(request: RunRequest, choices: ServingChoices, to: Path | None, command_of: CommandOf) -> None:
+def _run(
+    request: RunRequest,
+    choices: ServingChoices,
+    to: Path | None,
+    converter: GgufConverter | None,
+    command_of: CommandOf,
+) -> None:
     from geo_diloco.cli.run_view import RunView
     from geo_diloco.groups.runs.pending import PendingRun
     from geo_diloco.runtime.discovery.availability import require_dht
@@ -98,13 +107,19 @@ def _run(request: RunRequest, choices: ServingChoices, to: Path | None, command_
     assert request.model and request.data
     require_dht("a fine-tune's founder")
     names = [_short_name(request.model), _short_name(Path(request.data[0]).stem)]
-    pending = PendingRun.of_finetune(request, None if choices.group is None else choices.group.name)
+    group = None if choices.group is None else choices.group.name
+    pending = PendingRun.of_finetune(request, group, command_of(request, False))
     view = RunView()
     with serving(pending, choices, view) as run:
         _check_target(to)  # the command before this one may have taken it
         if (earlier := pending.folder()) is not None:
             say("resuming the unfinished run of this command")
+        elif similar := pending.similar_command():
+            say("note: this is a new run, since an unfinished one of this model and data has other options", err=True)
+            say(f"To resume that one instead, press Ctrl-C and run:\n  {similar}", err=True)
         source = earlier or _plan(request, run, command_of, has_group=choices.group is not None)
+        if converter is not None:
+            _check_converts(converter, source)
         with view.showing():
             status = run.serve(source, names[0], view.show)
         if status is None:
@@ -115,6 +130,17 @@ def _run(request: RunRequest, choices: ServingChoices, to: Path | None, command_
         export_result(run.folder, to)
         pending.end()
     answer("\n".join([*result_lines(status), f"The model is saved. Try it with: geo-diloco chat {quote(str(to))}"]))
+    if converter is not None:
+        again = ["geo-diloco", "export", str(run.folder), "--to", str(_free_folder(f"{to.absolute()}-gguf"))]
+        add_gguf(converter, to, f"run `{command_line([*again, '--gguf', converter.weight_type])}`")
+
+
+def _check_converts(converter: GgufConverter, source: RunManifest | Path) -> None:
+    with keep_talking("checking that llama.cpp knows the model"):
+        from geo_diloco.node.folder.rundir import RunDir, read_manifest
+        from geo_diloco.training.gguf.rehearsal import rehearse
+
+        rehearse(converter, read_manifest(RunDir(source)) if isinstance(source, Path) else source)
 
 
 def _plan(request: RunRequest, run: ServedRun, command_of: CommandOf, *, has_group: bool) -> RunManifest:

@@ -34,19 +34,26 @@ _ALWAYS_COMPARED = (
 class PendingRun:
     """Commands are the same if their options are, and the local files that they name."""
 
-    def __init__(self, options: Mapping[str, object], sources: Iterable[str]) -> None:
-        facts = json.dumps([options, [list(_file_facts(each)) for each in sources]], sort_keys=True, default=str)
+    def __init__(
+        self, options: Mapping[str, object], sources: Iterable[str], command: str = "", subject: Iterable[str] = ()
+    ) -> None:
+        """`command` resumes the run. It is told to other commands with the same `subject`, a part of the sources."""
+        sources = list(sources)
+        files = {each: list(_file_facts(each)) for each in sources}
         folder = state_root() / "finetunes"
         with disk_failures(folder):
             folder.mkdir(parents=True, exist_ok=True)
-        self._pointer = folder / hashlib.sha256(facts.encode()).hexdigest()[:32]
+        self._pointer = folder / _digest([options, [files[each] for each in sources]])
         self.lock = self._pointer.with_suffix(".lock")
+        self._command = command
+        self._command_file = self._pointer.with_suffix(f".{_digest([(each, files[each]) for each in subject])}")
 
     @classmethod
-    def of_finetune(cls, request: RunRequest, group: str | None) -> PendingRun:
+    def of_finetune(cls, request: RunRequest, group: str | None, command: str = "") -> PendingRun:
         options = {name: value for name, value in asdict(request).items() if value or name in _ALWAYS_COMPARED}
-        sources = [source_path(each) for each in (*(request.data or ()), request.test_data) if each]
-        return cls(options | {"group": group}, filter(None, [request.model, *sources, request.chat_template]))
+        subject = [str(request.model), *(source_path(each) for each in request.data or () if each)]
+        others = filter(None, [request.test_data and source_path(request.test_data), request.chat_template])
+        return cls(options | {"group": group}, [*subject, *others], command, subject)
 
     @classmethod
     def of_start(cls, source: Path, group: str, run_dir: Path | None) -> PendingRun:
@@ -59,17 +66,26 @@ class PendingRun:
 
     def folder(self) -> Path | None:
         """Return the founder's folder, unless there is none or the user has removed it."""
-        with suppress(OSError):
-            root = Path(os.fsdecode(self._pointer.read_bytes()))
-            return root if RunDir(root).manifest.exists() else None
-        return None
+        return _folder_at(self._pointer)
+
+    def similar_command(self) -> str | None:
+        """Return the command of the latest unfinished run that has the same subject and other options."""
+        found = []
+        for file in self._pointer.parent.glob(f"*{self._command_file.suffix}"):
+            if file != self._command_file and _folder_at(file.with_suffix("")) is not None:
+                with suppress(OSError):
+                    found.append((file.stat().st_mtime_ns, os.fsdecode(file.read_bytes())))
+        return max(found)[1] if found else None
 
     def begin(self, root: Path) -> None:
         with disk_failures(self._pointer.parent):
             atomic_write(self._pointer, os.fsencode(root))
+            if self._command:
+                atomic_write(self._command_file, os.fsencode(self._command))
 
     def end(self) -> None:
         self._pointer.unlink(missing_ok=True)
+        self._command_file.unlink(missing_ok=True)
         self.lock.unlink(missing_ok=True)
 
 
@@ -83,6 +99,17 @@ def group_of(root: Path) -> str | None:
     with suppress(OSError, ValueError):
         return (root / _GROUP_FILE).read_text("ascii").strip()
     return None
+
+
+def _folder_at(pointer: Path) -> Path | None:
+    with suppress(OSError):
+        root = Path(os.fsdecode(pointer.read_bytes()))
+        return root if RunDir(root).manifest.exists() else None
+    return None
+
+
+def _digest(facts: object) -> str:
+    return hashlib.sha256(json.dumps(facts, sort_keys=True, default=str).encode()).hexdigest()[:32]
 
 
 def _file_facts(source: str) -> Iterator[object]:

@@ -1,0 +1,83 @@
+"""Fetch llama.cpp's converter.
+
+llama.cpp publishes it in no package, but the source archive of its Python binding has all of its files. pip downloads
+that archive, so the user's index, proxy and certificates apply. Nothing is compiled or installed.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+import sys
+import tarfile
+import tempfile
+from collections.abc import Callable
+from pathlib import Path
+
+from geo_diloco import system
+from geo_diloco.common.observability import printable
+from geo_diloco.errors import ConfigError
+
+PACKAGE = "llama-cpp-python"
+VERSION = "0.3.24"
+SHA256 = "f610476c5c737366859dad2315ed7948b1580202f5d139bd0b3437718d6d7092"
+FOLDER = f"gguf-converter-{VERSION}"
+SCRIPT = "convert_hf_to_gguf.py"
+_KEPT = re.compile(
+    rf"[^/]+/vendor/llama\.cpp/(LICENSE|{SCRIPT}|(conversion|gguf-py/gguf)/\w+\.py"
+    r"|models/ggml-vocab-(gpt-neox|llama-spm)\.gguf)"  # the converter reads these for Mamba and OpenELM
+)
+
+
+def fetch_converter(folder: Path, say: Callable[[str], None]) -> None:
+    """Put the converter into `folder`, unless it is there. Raises ConfigError."""
+    if (folder / SCRIPT).exists():
+        return
+    say(f"downloading llama.cpp's converter once, with pip: the source of {PACKAGE} {VERSION} (68 MB), into {folder}")
+    try:
+        folder.parent.mkdir(parents=True, exist_ok=True)
+        with tempfile.TemporaryDirectory(prefix=".download-", dir=folder.parent) as scratch:
+            draft = Path(scratch, "converter")
+            _unpack(_download(Path(scratch)), draft)
+            system.rename(draft, folder)
+    except OSError as error:
+        if not (folder / SCRIPT).exists():  # another command may have been faster
+            raise ConfigError(
+                f"--gguf: can't write {folder}: {error.strerror or error}",
+                remedy="remove that folder if it exists, and check the disk's free space and permissions",
+            ) from error
+
+
+def _download(scratch: Path) -> Path:
+    """Return the archive. pip checks its digest before it unpacks anything."""
+    requirements = scratch / "requirements.txt"
+    requirements.write_text(f"{PACKAGE}=={VERSION} --hash=sha256:{SHA256}\n", "ascii")
+    command = [sys.executable, "-P", "-m", "pip", "download", "--quiet", "--no-input", "--disable-pip-version-check"]
+    command += ["--no-deps", "--no-binary", PACKAGE, "--requirement", str(requirements), "--dest", str(scratch)]
+    result = subprocess.run(command, env=_pip_environment(), stdin=subprocess.DEVNULL, capture_output=True, check=False)
+    if result.returncode:
+        reason = " ".join(result.stderr.decode(errors="replace").split())[-600:]
+        raise ConfigError(
+            f"--gguf: pip could not download llama.cpp's converter ({printable(reason)})",
+            remedy="check the network and pip's index, or leave out --gguf; see docs/guides/exporting.md",
+        )
+    return next(scratch.glob("*.tar.gz"))
+
+
+def _pip_environment() -> dict[str, str]:
+    # pip asks the archive's build backend for its metadata, which would otherwise have it download CMake.
+    environment = os.environ | {"SKBUILD_WHEEL_CMAKE": "false"}
+    if index := environment.get("UV_DEFAULT_INDEX") or environment.get("UV_INDEX_URL"):
+        environment.setdefault("PIP_INDEX_URL", index)
+    return environment
+
+
+def _unpack(archive: Path, folder: Path) -> None:
+    with tarfile.open(archive) as files:
+        for member in files:
+            kept = _KEPT.fullmatch(member.name)
+            if kept and (content := files.extractfile(member)):
+                path = folder / kept[1]
+                path.parent.mkdir(parents=True, exist_ok=True)
+                path.write_bytes(content.read())

@@ -1,0 +1,43 @@
+"""Have llama.cpp and Ollama ask a converted model as it was trained."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+from geo_diloco.training.chat.prompting import Prompting
+from geo_diloco.training.gguf.converter import GGUF_FILE
+
+SYSTEM_FILE = "system.txt"
+"""A file carries any text through any shell, and keeps the command short."""
+
+
+def prepare_launch(folder: Path) -> list[str]:
+    """Add the files that the programs need to an export, and return llama.cpp's command. Raises OSError."""
+    prompting = Prompting.of_facts(json.loads((folder / "geo_diloco.json").read_bytes()))
+    if not (folder / "Modelfile").exists():
+        (folder / "Modelfile").write_bytes(_bare_modelfile(prompting.system).encode())
+    model = ["--model", str(folder / GGUF_FILE)]
+    if not _has_template(folder):
+        return ["llama-completion", *model, "--predict", "100", "--prompt", "Once upon a time"]
+    command = ["llama-cli", *model, "--jinja", "--temp", "0"]
+    if prompting.enable_thinking is not None:
+        command += ["--reasoning", "on" if prompting.enable_thinking else "off"]
+    if prompting.system:
+        (folder / SYSTEM_FILE).write_bytes(f"{prompting.system}\n".encode())  # llama.cpp drops one final line break
+        command += ["--system-prompt-file", str(folder / SYSTEM_FILE)]
+    return command
+
+
+def _bare_modelfile(system: str | None) -> str:
+    """Return a Modelfile that leaves the template to the GGUF file. Its strings have no escapes."""
+    source = f"FROM ./{GGUF_FILE}\n"
+    visible = "".join(filter(str.isprintable, system or ""))  # Ollama drops the other characters before it parses
+    can_be_quoted = visible and '"""' not in visible
+    return f'{source}SYSTEM """{system}"""\n' if can_be_quoted else source
+
+
+def _has_template(folder: Path) -> bool:
+    config = folder / "tokenizer_config.json"
+    is_in_config = config.exists() and bool(json.loads(config.read_bytes()).get("chat_template"))
+    return is_in_config or any(folder.glob("chat_template.*"))
