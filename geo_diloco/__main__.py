@@ -15,6 +15,7 @@ import threading
 from types import FrameType
 
 from geo_diloco.system import outlive_terminal, raise_on_signals, stop_signals
+from geo_diloco.system.interrupts import lasting_interrupts
 
 TAKES_PART = frozenset({"bootstrap", "relay", "start", "join"})
 """Commands that run until told to leave. Of the others, who is interrupted has not done what was asked."""
@@ -26,17 +27,8 @@ EXIT_S = 2.0
 def main() -> None:
     begin_to_listen(sys.argv[1] if len(sys.argv) > 1 else "")
     try:
-        from geo_diloco.cli.app import main as run_command
-
-        if TAKES_PART.intersection(sys.argv[1:2]):
-            from geo_diloco.node.control.deadline import LeaveDeadline
-
-            LeaveDeadline.covers_exit = True
-        if sys.argv[1:2] in (["join"], ["finetune"]):
-            from geo_diloco.training.lifecycle.imports import own_collector
-
-            own_collector()
-        run_command()
+        with lasting_interrupts():
+            _run_command()
     except KeyboardInterrupt:
         _limit_exit()
         raise SystemExit(INTERRUPTED) from None
@@ -44,6 +36,24 @@ def main() -> None:
         if exc.code == INTERRUPTED:
             _limit_exit()
         raise
+
+
+def _run_command() -> None:
+    from geo_diloco.cli.app import main as run_command
+
+    if TAKES_PART.intersection(sys.argv[1:2]):
+        from geo_diloco.node.control.deadline import LeaveDeadline
+
+        LeaveDeadline.covers_exit = True
+    if sys.argv[1:2] in (["join"], ["finetune"]):
+        from geo_diloco.training.lifecycle.imports import own_collector
+
+        own_collector()
+    if "--gguf" in sys.argv:
+        from geo_diloco.cli.gguf import with_gguf_type
+
+        sys.argv = with_gguf_type(sys.argv)
+    run_command()
 
 
 def _limit_exit() -> None:
