@@ -23,7 +23,7 @@ from geo_diloco.tools.planning.data_keys import OPTION_OF_KEY
 from geo_diloco.tools.planning.request import RunRequest, option_flag
 
 if TYPE_CHECKING:
-    from geo_diloco.tools.answers.evaluation import Scoreboard
+    from geo_diloco.tools.answers.evaluation import AnswerTotals
     from geo_diloco.tools.answers.predictions import WriteRecord
     from geo_diloco.tools.answers.questions import QuestionFile
     from geo_diloco.training.chat.prompting import Prompting
@@ -66,11 +66,11 @@ def evaluate(
             target = predictions and Path(os.path.expanduser(predictions))
             write = stack.enter_context(prediction_writer(target, questions.paths))
             models = found.load(system=None if request.system is None else "")  # the rows then have their own
-        boards = _score(models, questions, max_tokens, write)
+        by_model = _score(models, questions, max_tokens, write)
     if as_json:
-        answer(json.dumps(boards["model"].summary() | ({"base": boards["base"].summary()} if compare else {})))
+        answer(json.dumps(by_model["model"].summary() | ({"base": by_model["base"].summary()} if compare else {})))
     else:
-        answer("\n".join(_report(boards, max_tokens, predictions)))
+        answer("\n".join(_report(by_model, max_tokens, predictions)))
 
 
 add_flags(evaluate, request=READING_OPTIONS)
@@ -98,23 +98,23 @@ def _read(file: str, trained: Prompting, request: RunRequest) -> QuestionFile:
 
 def _score(
     models: Mapping[str, ChatModel], questions: QuestionFile, max_tokens: int, write: WriteRecord
-) -> dict[str, Scoreboard]:
-    from geo_diloco.tools.answers.evaluation import Scoreboard, predict
+) -> dict[str, AnswerTotals]:
+    from geo_diloco.tools.answers.evaluation import AnswerTotals, predict
 
-    boards = {name: Scoreboard(name) for name in models}
+    by_model = {name: AnswerTotals(name) for name in models}
     first_skip = ""
     with _progress(questions.count * len(models)) as advance:
         for prediction in predict(models, questions, max_tokens, advance):
             write(prediction.record(models))
-            for board in boards.values():
-                board.add(prediction)
+            for totals in by_model.values():
+                totals.add(prediction)
             if prediction.skipped and not first_skip:
                 first_skip = f"row {prediction.row:,} was skipped: {prediction.skipped}"
-    if boards["model"].summary()["skipped"] == questions.count:
+    if by_model["model"].summary()["skipped"] == questions.count:
         raise DataError(f"no row could be asked ({printable(first_skip)})", remedy="correct the rows or the flags")
     if first_skip:
         _note(first_skip)
-    return boards
+    return by_model
 
 
 @contextmanager
@@ -140,11 +140,11 @@ def _progress(total: int) -> Iterator[Callable[[int], None]]:
         yield advance
 
 
-def _report(boards: Mapping[str, Scoreboard], max_tokens: int, predictions: Path | None) -> Iterator[str]:
-    for name, board in boards.items():
-        label = f"{name + ':':7}" if len(boards) > 1 else ""
-        yield from (label + line for line in _score_lines(board, max_tokens))
-    summary = boards["model"].summary()
+def _report(by_model: Mapping[str, AnswerTotals], max_tokens: int, predictions: Path | None) -> Iterator[str]:
+    for name, totals in by_model.items():
+        label = f"{name + ':':7}" if len(by_model) > 1 else ""
+        yield from (label + line for line in _score_lines(totals, max_tokens))
+    summary = by_model["model"].summary()
     if summary["confusions"]:
         yield "Commonest confusions (right answer -> the model's):"
         yield from (
@@ -160,12 +160,12 @@ def _report(boards: Mapping[str, Scoreboard], max_tokens: int, predictions: Path
         yield "To save the model's answers, add --predictions answers.csv"
 
 
-def _score_lines(board: Scoreboard, max_tokens: int) -> Iterator[str]:
-    summary = board.summary()
+def _score_lines(totals: AnswerTotals, max_tokens: int) -> Iterator[str]:
+    summary = totals.summary()
     if scored := summary["scored"]:
         right = summary["right"]
         yield f"Exact match: {right / scored:.1%} ({right:,} of {scored:,} rows; {interval_text(right, scored)})"
-    if board.has_long_answers:
+    if totals.has_long_answers:
         yield f"Word overlap: {summary['word_overlap']:.1%}"
     for form, counts in summary["forms"].items():
         yield f"Valid {FORM_NAMES[form]}: {counts['valid']:,} of {counts['rows']:,}"

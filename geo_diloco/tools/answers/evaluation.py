@@ -104,7 +104,7 @@ def _free_bytes(device: torch.device) -> int:
     return available_memory() if uses_main_memory(device) else free_memory(device)
 
 
-class Scoreboard:
+class AnswerTotals:
     """The totals of one model."""
 
     def __init__(self, name: str) -> None:

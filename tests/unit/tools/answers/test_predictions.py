@@ -6,7 +6,7 @@ import json
 import pytest
 
 from geo_diloco.errors import ConfigError
-from geo_diloco.tools.answers.evaluation import Prediction, Scoreboard
+from geo_diloco.tools.answers.evaluation import AnswerTotals, Prediction
 from geo_diloco.tools.answers.predictions import prediction_writer
 from geo_diloco.training.models.batches import Completion
 
@@ -38,7 +38,7 @@ def test_neither_the_questions_nor_earlier_predictions_are_lost(tmp_path):
 
 
 def test_the_totals_count_only_rows_with_a_right_answer():
-    board = Scoreboard("model")
+    totals = AnswerTotals("model")
     for expected, answer in [
         ("a", "c"),
         ("a", "b"),
@@ -48,8 +48,8 @@ def test_the_totals_count_only_rows_with_a_right_answer():
         ("[1]", "["),
         (None, "a"),
     ]:
-        board.add(Prediction(1, "", expected, {"model": Completion(answer, True)}))
-    summary = board.summary()
+        totals.add(Prediction(1, "", expected, {"model": Completion(answer, True)}))
+    summary = totals.summary()
     assert (summary["rows"], summary["exact_match"]) == (7, 2 / 6)
     assert summary["forms"] == {"json": {"rows": 2, "valid": 1}}
     assert summary["confusions"][0] == {"expected": "a", "prediction": "b", "rows": 2}
