@@ -2,7 +2,7 @@
 
     python -m benchmarks.forgetting [--model NAME]
 
-A plain loop trains LoRA adapters on the rows about the shop in `examples/chats.jsonl`, without its general rows. Each
+A plain loop trains LoRA adapters on the rows about the shop in the `example` chats, without its general rows. Each
 arm is scored by greedy answers: to ten reworded questions about the shop, and to the report's general questions that
 the base answers rightly. `--score FOLDER` instead scores an export on those ten and on ten further general questions.
 """
@@ -25,8 +25,9 @@ import torch
 import transformers
 
 from geo_diloco.common.general_prompts import GENERAL_QUESTIONS, answered_rightly
+from geo_diloco.tools.planning.data_keys import source_path
 
-CHATS = Path(__file__).parents[1] / "examples" / "chats.jsonl"
+CHATS = Path(source_path("example"))
 RATE = 1e-3
 EPOCHS = 3
 BATCH = 8

@@ -19,7 +19,7 @@ from geo_diloco.cli.runs import locate
 from geo_diloco.common.model_names import refuse_gguf
 from geo_diloco.errors import ConfigError, DataError
 from geo_diloco.system.terminal import own_keyboard
-from geo_diloco.tools.planning.data_keys import _with_line_breaks
+from geo_diloco.tools.planning.data_keys import with_line_breaks
 
 if TYPE_CHECKING:
     from geo_diloco.training.models.conversation import ChatModel
@@ -60,7 +60,7 @@ def chat(
             from geo_diloco.tools.answers.models import ChatOpener
 
             found = ChatOpener(device, Path(scratch), stderr_log(None, level="info")).find(source, with_base=compare)
-            models = found.load(system=system and _with_line_breaks(system))
+            models = found.load(system=system and with_line_breaks(system))
         if is_typed:
             _converse(models, max_tokens)
         else:

@@ -17,6 +17,7 @@ from geo_diloco.cli.group_run import Detach, result_lines, serving
 from geo_diloco.cli.init_advice import CommandOf, advised
 from geo_diloco.cli.monitor.notices import keep_talking
 from geo_diloco.cli.options import answer, flag_words, peer_config, request_words, say
+from geo_diloco.cli.wrapping import wrapped
 from geo_diloco.common.machine_settings import SETTINGS
 from geo_diloco.errors import ConfigError, DataError
 from geo_diloco.system import command_line, quote
@@ -70,6 +71,8 @@ def finetune(
 
     request = RunRequest(model=model, data=data, **{name: flags.pop(name) for name in _REQUEST_FLAGS})
     request = replace(request, lora=not request.from_scratch if lora is None else lora)
+    if request.lora_rank is not None and not request.lora:
+        raise ConfigError("--lora-rank sizes adapters, and this run trains all weights; leave it out")
     more_words = flag_words({"group": group, "to": to, "gguf": gguf, "detach": detach or None} | flags)
     config = peer_config(flags.pop("config"), log_level="info" if verbose else None, **flags)
     _check_sources([source_path(each) for each in (*data, request.test_data) if each])
@@ -121,7 +124,7 @@ def _run(
         if converter is not None:
             _check_converts(converter, source)
         with view.showing():
-            status = run.serve(source, names[0], view.show)
+            status = run.serve(source, view.show)
         if status is None:
             return
         from geo_diloco.groups.runs.result import export_result
@@ -149,7 +152,7 @@ def _plan(request: RunRequest, run: ServedRun, command_of: CommandOf, *, has_gro
         from geo_diloco.cli.plan_text import finetune_lines
     _, plan = advised(request, command_of)
     assert plan.recipe is not None
-    say("\n".join([*finetune_lines(plan.recipe, has_group=has_group), ""]))
+    say(wrapped("\n".join([*finetune_lines(plan.recipe, has_group=has_group), ""])))
     return plan.manifest()
 
 

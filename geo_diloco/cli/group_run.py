@@ -88,7 +88,7 @@ def serve_to_group(source: Path, group: str, settings: PeerConfig, *, detach: bo
         if earlier is not None and source.is_file():
             say("resuming the unfinished run of this command")
         with view.showing():
-            status = run.serve(earlier or manifest, manifest.name, view.show)
+            status = run.serve(earlier or manifest, view.show)
         if status is None:
             return
         pending.end()

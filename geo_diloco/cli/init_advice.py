@@ -11,6 +11,7 @@ import typer
 
 from geo_diloco.cli.monitor.notices import keep_talking
 from geo_diloco.cli.options import say
+from geo_diloco.cli.wrapping import wrapped
 from geo_diloco.errors import DataError, UserError
 from geo_diloco.tools.planning.data_keys import OPTION_OF_KEY
 from geo_diloco.tools.planning.request import RunRequest, option_flag
@@ -40,7 +41,7 @@ def advised(request: RunRequest, command_of: CommandOf) -> tuple[RunRequest, Run
 
     @cache
     def note(text: str) -> None:
-        say(f"note: {_with_flags(text)}", err=True)
+        say(wrapped(f"note: {_with_flags(text)}", err=True), err=True)
 
     if not request.needs_recipe:
         return request, _plan(request, note, None)

@@ -35,9 +35,6 @@ class EventLog:
     Logging never stops the run. Lines are dropped if the disk is full, and stream errors are ignored.
     """
 
-    shown_at = 0.0
-    """The `time.monotonic` value at which any log in this process last wrote to its stream."""
-
     def __init__(
         self,
         path: Path | None = None,
@@ -150,7 +147,6 @@ class EventLog:
             if self._stream is not None:
                 line = printable(f"{record['topic']}: {hide_invites(shown)}")
                 print(f"{line}\n", end="", file=self._stream, flush=True)  # one write, so that threads do not mix lines
-                EventLog.shown_at = time.monotonic()
 
 
 class TaskProgress:

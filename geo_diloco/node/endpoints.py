@@ -336,7 +336,9 @@ class Endpoints:
     def sampled(self, answers: SampledAnswers | ExactScore, author: PeerId | None) -> None:
         request = self._node.core.evaluation_request_of(author) if self.has_begun and author is not None else None
         commit = answers.commit if isinstance(answers, ExactScore) else answers.commits
-        if request is None or request.commits != commit:
+        is_asked = request is not None and request.commits == commit
+        may_follow_loss = commit == 0 and isinstance(answers, SampledAnswers)
+        if not (is_asked or (may_follow_loss and author in self.evaluation.first_evaluators)):
             raise Refusal(403, "not-asked", "the syncer has not asked this peer to measure that commit")
         if isinstance(answers, ExactScore):
             self.evaluation.answers.keep_score(answers)

@@ -32,6 +32,7 @@ HOMES: dict[str, tuple[str, ...]] = {
     "peft": ("training/models/",),
     "platformdirs": ("config/peer.py", "demo/files.py"),
     "prometheus_client": ("monitoring/", "runtime/bootstrap/"),
+    "prompt_toolkit": ("cli/",),
     "psutil": ("bench/", "node/", "system/", "tools/", "training/"),
     "openpyxl": ("training/data/",),
     "pyarrow": ("training/data/",),

@@ -37,7 +37,12 @@ PEER_FLAGS = [
     *("--relay", "--dht-announce"),
 ]
 COMMANDS: dict[str, list[str]] = {
-    "chat": ["--compare", "--device", "--max-tokens"],
+    "chat": ["--compare", "--device", "--max-tokens", "--system"],
+    "evaluate": [
+        *("--answer", "--answer-field", "--answer-if", "--best", "--compare", "--device", "--each", "--encoding"),
+        *("--ignore-field", "--json", "--keep-rows", "--max-tokens", "--messages-field", "--predictions"),
+        *("--prompt", "--prompt-field", "--system"),
+    ],
     "dashboard": ["--allow-host", "--contact", "--listen"],
     "demo": [
         "--chaos",
@@ -74,6 +79,7 @@ COMMANDS: dict[str, list[str]] = {
         "--learners",
         "--learning-rate",
         "--lora",
+        "--lora-rank",
         "--maximize",
         "--messages-field",
         "--minimize",
@@ -151,7 +157,7 @@ COMMANDS: dict[str, list[str]] = {
     "pardon": ["--contact", "--json"],
     "rotate-token": ["--contact", "--json", "--keep-connected"],
     "access": ["--contact", "--json", "--publish", "--roles", "--tls"],
-    "export": ["--adapter-scale", "--contact", "--dtype", "--merge", "--show-rows", "--snapshot", "--to"],
+    "export": ["--adapter-scale", "--contact", "--dtype", "--gguf", "--merge", "--show-rows", "--snapshot", "--to"],
     "snapshots": ["--json"],
     "rollback": ["--cancel", "--key", "--snapshot", "--yes"],
     "restore": ["--force", "--json", "--key", "--run-dir", "--use-revoked"],
@@ -166,6 +172,7 @@ COMMANDS["doctor"] = sorted([*COMMANDS["join"], "--json", "--strict", "--timeout
 COMMANDS["finetune"] = sorted(
     {
         *COMMANDS["init"],
+        "--gguf",
         "--group",
         "--detach",
         "--max-up",

@@ -7,7 +7,9 @@ import peft
 import pytest
 import torch
 import transformers
+from typer.testing import CliRunner
 
+from geo_diloco.cli.app import app
 from geo_diloco.monitoring.report import report_of
 from geo_diloco.runtime.storage.chain import read_entries
 from geo_diloco.runtime.wire.status import RunStatus
@@ -55,6 +57,21 @@ def answers_stop(journey, export):
     assert (answers[:, -1] == end).all(), tokenizer.batch_decode(answers)
 
 
+def evaluate_agrees(run, export):
+    """Without flags, it must read new rows as the run read its own, and answer them as transformers does."""
+    pairs = task.examples()[1][:4]
+    rows = run.root / f"unseen.{run.journey.data.suffix}"
+    run.journey.data.write(rows, pairs)
+    written = run.root / "predictions.jsonl"
+    words = "evaluate", export.folder, rows, "--predictions", written, "--max-tokens", 8, "--device", "cpu"
+    CliRunner().invoke(app, list(map(str, words)), catch_exceptions=False)
+    records = list(map(json.loads, written.read_text().splitlines()))
+    assert [(each["prompt"], each["expected"]) for each in records] == pairs
+    tokens, start = models.encode(export.tokenizer, *pairs[0], is_chat=True)
+    output = export.model.generate(input_ids=torch.tensor([tokens[:start]]), max_new_tokens=8, do_sample=False)
+    assert records[0]["prediction"] == export.tokenizer.decode(output[0, start:], skip_special_tokens=True).strip()
+
+
 def exports_agree(journey, adapter, merged):
     def logits_of(export):
         batch = reference.unseen_batch(export.tokenizer, is_chat=journey.data.is_chat)
@@ -79,7 +96,7 @@ def multimodal_class_agrees(journey, adapter, merged):
             torch.testing.assert_close(model(input_ids=tokens).logits, expected, atol=0.001, rtol=0.001)
 
 
-def llama_cpp_agrees(run, export):
+def llama_cpp_agrees(export):
     """The first word of an answer is chance, and determines the others."""
     question, answer = task.examples()[1][0]
     chat = task.messages(question, answer)[:1]
@@ -87,7 +104,7 @@ def llama_cpp_agrees(run, export):
     prompt += " ".join(answer.split()[:2])
     tokens = torch.tensor([export.tokenizer.encode(prompt)])
     expected = export.model.generate(input_ids=tokens, max_new_tokens=4, do_sample=False)[0, tokens.shape[1] :]
-    assert gguf.answer(run, export.folder, prompt, 4).strip() == export.tokenizer.decode(expected).strip()
+    assert gguf.answer(export.folder, prompt, 4).strip() == export.tokenizer.decode(expected).strip()
 
 
 def bases_were_streamed(run):

@@ -189,6 +189,7 @@ UNPAIRED = [
     Fleet("8", 8, epochs=6),
     Training("defaults", 0.0015, has_defaults=True, init_flags=("--lora",)),
     Midway("founder_asleep", events.suspend_founder),
+    Data("log", "csv", task.write_log, init_flags=task.LOG_FLAGS),
     Data("script", "jsonl", task.write_messages, is_script=True),
 ]
 """Values that only named journeys use, because their pairs would add little or cost too much."""
@@ -211,7 +212,7 @@ PINNED = [
 """Journeys that every seed has."""
 
 POPULAR = [
-    "restart_and_takeover-qwen3_5-streaming-lora-messages-relay-gguf-3",
+    "restart_and_takeover-qwen3_5-streaming-lora-log-relay-gguf-3",
     "calm-qwen3_5-default-full-messages-open-gguf-1",
     "calm-qwen3_5-streaming-continued-csv-open-invite-1",
     "calm-llama3-streaming-qlora-messages-open-gguf-1",
@@ -227,7 +228,7 @@ FINETUNED = [
     "founder_killed-qwen3_base_fp16-frugal-lora-csv-finetune-syncer_folder-1",
     "calm-llama_bf16-default-continued-text-finetune-syncer_folder-1",
     "takeover-gpt2_fp32-default-full-described-internet-syncer_folder-3",
-    "founder_asleep-gemma3_base-default-lora-messages-finetune-syncer_folder-2",
+    "founder_asleep-gemma3_base-default-lora-log-finetune-syncer_folder-2",
     "calm-llama_wide-default-defaults-messages-finetune-syncer_folder-8",
 ]
 """Journeys of `finetune`, alone and with a group."""

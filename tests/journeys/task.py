@@ -87,5 +87,14 @@ def write_nested(path, pairs):
     path.write_text(json.dumps({"shops": [{"asked": asked[start : start + 9]} for start in range(0, len(asked), 9)]}))
 
 
+LOG_FLAGS = ("--answer-if", "speaker=host")
+
+
+def write_log(path, pairs):
+    rows = [(chat, *said) for chat, pair in enumerate(pairs) for said in zip(("guest", "host"), pair, strict=True)]
+    with path.open("w", newline="") as file:
+        csv.writer(file).writerows([("chat", "speaker", "message"), *rows])
+
+
 def write_text(path, pairs):
     path.write_text("".join(json.dumps({"text": "\n".join(pair)}) + "\n" for pair in pairs))

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.journeys import cases, checks, models, task
+from tests.journeys import cases, checks, gguf, models, task
 from tests.journeys.choices import FINETUNED, POPULAR, Journey
 from tests.journeys.group import FinetuneRun, GroupRun, InternetRun
 from tests.journeys.run import Refused, Run, earlier_adapter
@@ -29,7 +29,10 @@ def export(run):
     flags = ["--snapshot", output.snapshot] if output.snapshot else []
     forms = {"adapter": [], "model": ["--merge"]} if run.journey.training.has_adapter else {"model": []}
     for name, more in forms.items():
-        run.command("export", output.source(run), "--to", name, *flags, *more)
+        if output.to_gguf and name == "model":
+            gguf.export(run, output.source(run), "--to", name, *flags)
+        else:
+            run.command("export", output.source(run), "--to", name, *flags, *more)
     return [run.root / name for name in forms]
 
 
@@ -61,8 +64,10 @@ def test_journey(journey, tmp_path):
             checks.exports_agree(journey, *exports)
         if journey.training.has_adapter and journey.model.has_vision:
             checks.multimodal_class_agrees(journey, *exports)
+        if journey.data.is_chat:
+            checks.evaluate_agrees(run, exports[-1])
         if journey.output.to_gguf:
-            checks.llama_cpp_agrees(run, exports[-1])
+            checks.llama_cpp_agrees(exports[-1])
         checks.budget_suits_the_fleet(run, status)
         if journey.midway.name == "founder_asleep":
             checks.outage_is_named(run, exports[-1])

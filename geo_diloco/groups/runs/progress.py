@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from itertools import groupby
 from statistics import fmean, median
 
 from geo_diloco.monitoring.health import Problem, assess
@@ -50,6 +51,7 @@ class RunProgress:
     loss: float | None = None
     """The learners' recent training loss."""
     heldout: Sequence[float] = ()
+    """Without the repeats that the same weights give."""
     exact: ExactScore | None = None
     left_s: float | None = None
     machines: Sequence[MachineProgress] = ()
@@ -77,10 +79,10 @@ class Countdown:
             self._began_at = now
             self._left_s = estimate_s
             return estimate_s
-        expected_s = max(0.0, self._left_s - passed_s)
+        expected_s = max(1.0, self._left_s - passed_s)
         window_s = min(SMOOTHING_S, (now - self._began_at) / 3, expected_s / 2)  # the first steps are slow
         weight = passed_s / max(passed_s, window_s, 1.0)
-        self._left_s = expected_s + weight * (estimate_s - expected_s)
+        self._left_s = expected_s * (estimate_s / expected_s) ** weight
         return self._left_s
 
 
@@ -97,7 +99,7 @@ def training_progress(status: RunStatus, machines: Sequence[MachineProgress]) ->
         phase="measuring the result" if is_closing else "training",
         share=1.0 if is_closing else min(share, SHARE_MAX),
         loss=fmean(losses) if losses else None,
-        heldout=[loss for _, loss, _ in status.heldout],
+        heldout=[loss for loss, _ in groupby(loss for _, loss, _ in status.heldout)],
         exact=next(reversed(exact_scores(status)), None),
         left_s=(1 - share) * budget / rate if rate and budget and not is_closing else None,
         machines=machines,

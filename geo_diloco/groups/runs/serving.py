@@ -100,7 +100,7 @@ class ServedRun:
         """Return whether this machine's learner or a member that is online has one."""
         return self._has_own_gpu() or self._has_member_gpu()
 
-    def serve(self, source: RunManifest | Path, title: str, show: Callable[[RunProgress], None]) -> RunStatus | None:
+    def serve(self, source: RunManifest | Path, show: Callable[[RunProgress], None]) -> RunStatus | None:
         """Serve the run until it has finished, and return its last status. Return None once it is handed over."""
         with lasting_imports():
             from geo_diloco.node.api.founder import Founder

@@ -19,7 +19,7 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from geo_diloco.errors import DataError
-from geo_diloco.manifest import Seq
+from geo_diloco.manifest import PeerId, Seq
 from geo_diloco.node.context import NodeContext
 from geo_diloco.node.folder.evaluators import record_evaluators
 from geo_diloco.node.folder.finished import LATE_FILE, late_losses, save_late_losses
@@ -51,6 +51,8 @@ class EvaluationResults:
     answers: AnswerKeeper
     by_source: list[SourceLoss] = field(default_factory=list)
     metrics: dict[str, float] = field(default_factory=dict)
+    first_evaluators: Sequence[PeerId] = ()
+    """The learners that reported the first loss. Their answers from before the training follow it."""
 
 
 class EvaluationHandler:
@@ -140,6 +142,7 @@ class EvaluationHandler:
         if result.seq >= self._rollback:
             self.has_diverged = result.loss is None
         self._status_results.by_source = []
+        self._status_results.first_evaluators = self._status_results.first_evaluators or result.peers
         self._archive.release_weights(result.loss)
 
     async def follow_rollbacks(self, driver: Driver) -> None:

@@ -46,7 +46,7 @@ from geo_diloco.training.data.local import (
 from geo_diloco.training.data.mixture import epoch_size, heldout_sequences, leading
 from geo_diloco.training.data.repeats import REPEATS_MAX, RepeatFinder
 from geo_diloco.training.data.sources import Location, is_remote
-from geo_diloco.training.data.sources.formats import Released
+from geo_diloco.training.data.sources.context import Released
 from geo_diloco.training.data.stdlib import STDLIB_BYTES
 from geo_diloco.training.data.streaming import ChunkSource
 from geo_diloco.training.data.survey import survey

@@ -223,7 +223,9 @@ def _report_better_snapshot(
         return
     commit, cost = best
     is_better = round(cost, 4) < round(signed(manifest.script, own), 4)
-    if is_better and 0 < commit < weights.commit:
+    samples = _status_of(weights.folder, manifest).samples if is_better else None
+    answers_worse = samples is not None and samples.has_fewer_right(commit)
+    if is_better and not answers_worse and 0 < commit < weights.commit:
         figures = f"{metric or 'held-out loss'} is {signed(manifest.script, cost):.4f}, and this model's {own:.4f}"
         log.note("snapshots", f"snapshot {commit} was better: its {figures}; to get it, export with --snapshot best")
 

@@ -78,7 +78,7 @@ def _formats(given: Mapping[str, Any]) -> dict[str, object]:
             "--text-field is for plain text, but the other column flags are for instruction data; give only one kind"
         )
     rows = {name: given[name] for name in ROW_OPTIONS if name in given}
-    rows |= {name: _with_line_breaks(given[name]) for name in TEMPLATES if name in given}
+    rows |= {name: with_line_breaks(given[name]) for name in TEMPLATES if name in given}
     if rows.keys() - {"system"}:
         for name in (each for each in COLUMN_OPTIONS if each in formats):
             template = name.removesuffix("_field")
@@ -111,6 +111,6 @@ def _check(rows: Mapping[str, Any]) -> None:
         raise ConfigError(f"{option_flag(name)} {shown(rows[name])}: allowed is {allowed}")
 
 
-def _with_line_breaks(template: str) -> str:
+def with_line_breaks(template: str) -> str:
     r"""Read \n as a line break, which a shell makes hard to type, and \\n as those two characters."""
     return re.sub(r"\\\\n|\\n", lambda found: "\n" if found[0] == r"\n" else r"\n", template)

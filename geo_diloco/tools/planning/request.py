@@ -93,13 +93,17 @@ class RunRequest:
     minimize: str | None = field(default=None, metadata=_help("Logged metric that should fall.", "NAME"))
     labels: str | None = field(default=None, metadata=_help("Make --model a classifier with these classes.", "A,B"))
     each: str | None = field(
-        default=None, metadata=_help("One example for each item of a list, such as data.paragraphs.qas.", "PATH")
+        default=None,
+        metadata=_help(
+            "One example for each item of a list, as in data.qas; or a log's column of conversations.", "PATH"
+        ),
     )
     best: str | None = field(
         default=None, metadata=_help("Use a list's best item by this rating: answers.score or min:a.rank.", "PATH")
     )
     answer_if: str | None = field(
-        default=None, metadata=_help("Read --each as a chat log with these answers, e.g. author=Ada.", "CONDITION")
+        default=None,
+        metadata=_help("Read a chat log (table, WhatsApp, Slack) with these answers, e.g. sender=Ada.", "CONDITION"),
     )
     system: str | None = field(default=None, metadata=_help("The system turn.", "TEMPLATE"))
     prompt: str | None = field(

@@ -22,6 +22,7 @@ from geo_diloco.training.models.tokenizer_files import load_tokenizer
 
 SAMPLED_CHUNKS = 8
 """How much of a source is searched for reasoning, once its system turns are known to differ."""
+NO_THINKING = "{%- set enable_thinking = enable_thinking | default(false) %}\n"
 _EXCHANGE = b'{"messages": [{"role": "user", "content": "Ask7"}, {"role": "assistant", "content": "Say8"}]}'
 
 

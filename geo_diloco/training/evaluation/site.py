@@ -131,30 +131,38 @@ class RequestedEvaluation:
         self.offer()  # the base may have gone to 4 bits since the last offer
         try:
             with self._learner.run_weights(), self._precision():
-                loss = self._evaluator.measure(self._learner.model, before_pass=yield_to_closing)
-                if loss is not None and has_report(self._peer.manifest):
-                    self._sample_answers(request)
-                kind = self._peer.device.type
-                is_float16 = torch.is_autocast_enabled(kind) and torch.get_autocast_dtype(kind) == torch.float16
-            if loss is None and is_float16:  # the syncer would take this for divergence
-                raise OverflowError("it is not finite in float16")
+                self._report(request, self._evaluator.measure(self._learner.model, before_pass=yield_to_closing))
+            return
         except StepInterrupted:
             return
         except (DataError, RuntimeError, MemoryError, OverflowError) as error:
             self._learner.warn("evaluation", f"this learner stops measuring the held-out loss: {one_line(error)}")
             self._port.send(EvaluationOffered("none"))
-        else:
-            self._port.note("evaluation", f"measured the held-out loss at commit {request.commits} for the syncer")
-            self._port.send(RequestEvaluated(request.seq, loss))
-            return
         empty_caches([self._peer.device])
 
-    def _sample_answers(self, request: EvaluationRequest) -> None:
+    def _report(self, request: EvaluationRequest, loss: float | None) -> None:
+        """The final loss ends the run, so it comes last. The time to the first one sets the pause before the second."""
+        kind = self._peer.device.type
+        is_float16 = torch.is_autocast_enabled(kind) and torch.get_autocast_dtype(kind) == torch.float16
+        if loss is None and is_float16:  # the syncer would take this for divergence
+            raise OverflowError("it is not finite in float16")
+
+        def answers() -> dict[str, Any]:
+            return self._sampler.answers(self._learner.model, request.commits)
+
+        if loss is not None:
+            self._send_sample(lambda: self._sampler.score(request.commits))
+        if request.is_final:
+            self._send_sample(answers)
+        self._port.note("evaluation", f"measured the held-out loss at commit {request.commits} for the syncer")
+        self._port.send(RequestEvaluated(request.seq, loss))
+        if not (request.is_final or request.commits):
+            self._send_sample(answers)
+
+    def _send_sample(self, gather: Callable[[], dict[str, Any] | None]) -> None:
         try:
-            if score := self._sampler.score(request.commits):
-                self._peer._send_samples(score)
-            if request.is_final or not request.commits:
-                self._peer._send_samples(self._sampler.answers(self._learner.model, request.commits))
+            if has_report(self._peer.manifest) and (fields := gather()):
+                self._peer._send_samples(fields)
         except StepInterrupted:
             raise
         except Exception as error:  # the model's code may raise anything, and the loss is still wanted

@@ -13,6 +13,7 @@ import sys
 import tarfile
 import tempfile
 from collections.abc import Callable
+from importlib.util import find_spec
 from pathlib import Path
 
 from geo_diloco import system
@@ -34,6 +35,11 @@ def fetch_converter(folder: Path, say: Callable[[str], None]) -> None:
     """Put the converter into `folder`, unless it is there. Raises ConfigError."""
     if (folder / SCRIPT).exists():
         return
+    if find_spec("pip") is None:
+        raise ConfigError(
+            "--gguf downloads llama.cpp's converter with pip, and this environment has none",
+            remedy="run `uv pip install pip` or `python -m ensurepip`",
+        )
     say(f"downloading llama.cpp's converter once, with pip: the source of {PACKAGE} {VERSION} (68 MB), into {folder}")
     try:
         folder.parent.mkdir(parents=True, exist_ok=True)

@@ -26,8 +26,9 @@ from geo_diloco.manifest import ModelSpec, RunManifest
 from geo_diloco.numerics.fragments import Layout, named_trainable, scatter_
 from geo_diloco.numerics.parameters import plain_buffers, plain_name
 from geo_diloco.training.chat.modelfile import modelfile_text
-from geo_diloco.training.chat.prompting import Prompting
-from geo_diloco.training.models.base_files import CONFIG, write_config, write_tokenizer_files
+from geo_diloco.training.chat.prompting import NO_THINKING, Prompting
+from geo_diloco.training.chat.template import read_templates
+from geo_diloco.training.models.base_files import CONFIG, replace_template, write_config, write_tokenizer_files
 from geo_diloco.training.models.builder import GENERATION_CONFIG, build_model, has_base, load_lora_base, make_config
 from geo_diloco.training.models.card import BUFFERS_FILE, GENERATION_FILE, model_card
 from geo_diloco.training.models.families import set_balancing_loss
@@ -139,6 +140,8 @@ def write_model(
         _write_script_settings(script, manifest.model, assets, folder)
     if is_pretrained and not is_adapter and assets is not None:
         _write_modelfile(manifest, model, assets, folder, Prompting.of_facts(described))
+    if assets is not None and Prompting.of_facts(described).enable_thinking is False:
+        _default_to_no_thinking(assets, folder)
     if spec.revision is not None:
         described |= {"base_model": spec.pretrained, "base_revision": spec.revision}
     if spec.factory is not None:
@@ -196,6 +199,13 @@ def _may_chat(manifest: RunManifest) -> bool:
     """Return whether the run, or an adapter that it continues, may have added a template and its stop token."""
     lora = manifest.model.lora
     return manifest.data.chat is not None or (lora is not None and lora.adapter is not None)
+
+
+def _default_to_no_thinking(assets: Path, folder: Path) -> None:
+    """Tools that know nothing of the training, such as `pipeline`, would otherwise show an empty block of reasoning."""
+    templates = read_templates(assets / "tokenizer")
+    if templates.keys() == {"default"}:
+        replace_template(NO_THINKING + templates["default"].removeprefix(NO_THINKING), folder)
 
 
 def _write_modelfile(manifest: RunManifest, model: Any, assets: Path, folder: Path, prompting: Prompting) -> None:

@@ -40,7 +40,7 @@ from geo_diloco.training.data.index import BYTES_PER_TOKEN, FileList
 from geo_diloco.training.data.mixture import epoch_size, leading
 from geo_diloco.training.data.sources import is_remote
 from geo_diloco.training.data.sources.advice import Alternative, DataAdvice, DataRefusal, Doubt
-from geo_diloco.training.data.sources.formats.fields import NoTextError
+from geo_diloco.training.data.sources.fields import NoTextError
 from geo_diloco.training.data.stdlib import STDLIB_BYTES
 from geo_diloco.training.evaluation.cost import CPU_FLOPS, GPU_FLOPS, SLOW_S, forward_seconds
 from geo_diloco.training.learner.schedule import MERGES_MIN, STEPS_MIN

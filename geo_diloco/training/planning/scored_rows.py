@@ -19,8 +19,8 @@ MEASURED_WANTED = 400
 SHARE_MAX = 0.1
 SPARING_ROWS_MIN = 500
 """A smaller corpus needs its rows for training, and a tenth of them would still give only a rough figure."""
-BUDGET_SHARE = 0.1
-"""A measurement reads at most this share of the run's tokens, which takes about a thirtieth of the training's time."""
+BUDGET_SHARE = 0.05
+"""A measurement reads at most this share of the run's tokens, which takes about a sixtieth of the training's time."""
 _SAMPLED_ROWS = 200
 
 

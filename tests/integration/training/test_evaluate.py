@@ -101,6 +101,9 @@ def test_the_export_says_how_to_ask_and_holds_no_row(full):
     card = (full / "export/README.md").read_text()
     assert repr(SYSTEM) in card
     assert "enable_thinking=False" in card
+    tokenizer = transformers.AutoTokenizer.from_pretrained(full / "export")
+    prompt = tokenizer.apply_chat_template(turns("Hi"), add_generation_prompt=True, tokenize=False)
+    assert prompt == "<|im_start|>user\nHi<|im_end|>\n<|im_start|>assistant\n<think>\n\n</think>\n\n"
     assert not [path for path in (full / "export").iterdir() if b"secret" in path.read_bytes()]
 
 

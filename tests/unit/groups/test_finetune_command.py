@@ -49,6 +49,8 @@ def folder(tmp_path, monkeypatch):
         ("finetune m rows.jsonl --to rows.jsonl/model", "rows.jsonl is no folder that you can write to"),
         ("finetune m rows.jsonl --group lab", "GD-103: this machine owns no group"),
         ("finetune m rows.jsonl --epochs 0", "GD-103: --epochs 0"),
+        ("finetune m rows.jsonl --lora-rank 0", "GD-103: --lora-rank 0: give a number from 1 to 1,024"),
+        ("finetune m rows.jsonl --lora-rank 8 --no-lora", "GD-103: --lora-rank sizes adapters"),
         ("finetune m rows.jsonl --detach", "GD-103: --detach hands the run over to a member"),
         ("start rows.jsonl --detach", "GD-103: --detach hands the run over to a member"),
         ("start rows.jsonl --group lab --port 5", "--port: members find a group's run at the group's address"),

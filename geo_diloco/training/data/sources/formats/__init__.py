@@ -11,11 +11,9 @@ import importlib
 from collections.abc import Callable, Generator
 from typing import Protocol, cast
 
-from geo_diloco.training.data.sources.context import Context, Released
+from geo_diloco.training.data.sources.context import Context
 from geo_diloco.training.data.sources.files import CorpusRecord, DataFile, Format
 from geo_diloco.training.data.sources.streams import Opener
-
-__all__ = ["Context", "Handler", "Released", "Scan", "handler", "seek_point"]
 
 Scan = Generator[tuple[int, Callable[[], CorpusRecord]], None, None]
 

@@ -46,7 +46,7 @@ class LogReader:
 
     def records(self) -> list[CorpusRecord]:
         """Return the examples, with an empty record for each conversation that has no answer."""
-        records = []
+        records: list[CorpusRecord] = []
         size = 0
         for chat in self._chats.values():
             before = len(records)
