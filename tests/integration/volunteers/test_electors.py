@@ -72,14 +72,13 @@ def run(tmp_path: Path) -> Iterator[VolunteerRun]:
         made.close()
 
 
-def test_commits_resume_after_every_volunteer_has_left_or_was_killed(run: VolunteerRun) -> None:
-    """The simulator's scenarios `volunteers-leave` and `volunteers-killed` cover a founder without a standby."""
+def test_commits_resume_after_every_volunteer_has_left(run: VolunteerRun) -> None:
+    """The simulator's scenarios `volunteers-*` cover volunteers that are killed, and a founder without a standby."""
     run.start_standby(1)
-    for numbers, how in (((1, 2), signal.SIGINT), ((3, 4), signal.SIGKILL)):
-        run.join(*numbers)
-        run.wait_electors(3)
-        run.stop_learners(how)
-    run.join(5)
+    run.join(1, 2)
+    run.wait_electors(3)
+    run.stop_learners(signal.SIGINT)
+    run.join(3)
     assert any("which is leaving" in line for line in told_in(run.root / "founder"))
     assert not any(isinstance(entry, Reform) for entry in run.entries())
 
