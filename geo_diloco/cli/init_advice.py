@@ -151,5 +151,6 @@ def _offers_text(offers: Iterable[_Offer], command_of: CommandOf, *, is_repeated
 
 def _with_flags(text: str) -> str:
     """Add the options that set the manifest's keys that a message names."""
-    hints = [f"{option_flag(name)} sets data.{key}" for key, name in OPTION_OF_KEY.items() if f"data.{key}" in text]
+    flags = {key: option_flag(name) for key, name in OPTION_OF_KEY.items() if f"data.{key}" in text}
+    hints = [f"{flag} sets data.{key}" for key, flag in flags.items() if f"({flag})" not in text]
     return f"{text} ({', '.join(hints)})" if hints else text

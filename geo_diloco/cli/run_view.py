@@ -36,6 +36,7 @@ class RunView:
         self._phase = ""
         self._said_at = 0.0
         self._said_figures: list[str] = []
+        self._share = 0.0
         self._countdown = Countdown()
         self._forecast_at: float | None = None
 
@@ -59,6 +60,9 @@ class RunView:
                 self._live = None
 
     def show(self, progress: RunProgress) -> None:
+        if 0 < progress.share < 1:  # it falls a little when the plan lengthens the budget, or the syncer changes
+            self._share = max(self._share, progress.share)
+            progress = replace(progress, share=self._share)
         if progress.loss is not None and progress.share < 1:
             progress = replace(progress, left_s=self._countdown.update(progress.left_s, time.monotonic()))
         if progress.forecast is not None:

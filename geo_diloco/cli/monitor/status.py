@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Sequence
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 
@@ -12,6 +13,7 @@ from geo_diloco.cli import options
 from geo_diloco.cli.monitor.status_text import status_text
 from geo_diloco.cli.options import answer
 from geo_diloco.cli.runs import RunArgument, locate
+from geo_diloco.errors import DirectoryError
 
 
 def status(
@@ -23,7 +25,7 @@ def status(
 ) -> None:
     """Show a run's health, loss, time left and learners."""
     from geo_diloco.cli.monitor.notices import wait_notices
-    from geo_diloco.node import fetch_status, folder_status
+    from geo_diloco.node import fetch_status
     from geo_diloco.runtime.wire.invite import parse_folder_or_invite
     from geo_diloco.tools.admin.status import LIMIT_S
 
@@ -35,5 +37,21 @@ def status(
         watch_status(place, known, as_json=as_json, verbose=verbose)
         return
     with wait_notices(f"the syncer: asking known peers and the directory for up to {LIMIT_S:.0f} s"):
-        found = folder_status(place, known) if isinstance(place, Path) else fetch_status(place, known)
+        found = _folder_status(place, known) if isinstance(place, Path) else fetch_status(place, known)
     answer(json.dumps(found) if as_json else status_text(found, verbose=verbose))
+
+
+def _folder_status(root: Path, contacts: Sequence[str]) -> dict[str, Any]:
+    from geo_diloco.groups.folder import ongoing_runs
+    from geo_diloco.node import folder_status
+    from geo_diloco.node.folder.rundir import RunDir, read_manifest
+
+    try:
+        return folder_status(root, contacts)
+    except DirectoryError as error:
+        if read_manifest(RunDir(root)).run_id() not in ongoing_runs():
+            raise
+        raise DirectoryError(
+            "this run was left to its group, and no member serves it now, perhaps because it has finished",
+            remedy="see `geo-diloco group members`, or repeat the run's command to follow it or collect its model",
+        ) from error

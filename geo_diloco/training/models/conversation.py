@@ -35,6 +35,7 @@ from geo_diloco.training.models.hub import (
 from geo_diloco.training.models.kernels import use_reference_kernels_on_cpu
 from geo_diloco.training.models.tensor_files import tensors_in_files
 
+_DECODING = {"skip_special_tokens": True, "clean_up_tokenization_spaces": False}
 Messages = Sequence[dict[str, Any]]
 _GREETING = {"role": "user", "content": "Hi"}
 
@@ -58,7 +59,7 @@ class ChatModel:
                 parts.append(text)
                 show(text)
 
-        streamer = Streamer(self.tokenizer, skip_prompt=True, skip_special_tokens=True)
+        streamer = Streamer(self.tokenizer, skip_prompt=True, **_DECODING)
         prompt = self.prompt(messages)
         tokens = torch.tensor([prompt], device=self.model.device)
         self.generate(tokens, torch.ones_like(tokens), self.room(prompt, max_tokens), streamer=streamer)
@@ -98,7 +99,7 @@ class ChatModel:
     def decode(self, tokens: list[int]) -> str:
         """Return the text before the first stop token."""
         end = next((place for place, token in enumerate(tokens) if token in self.stop_tokens), None)
-        return str(self.tokenizer.decode(tokens[:end], skip_special_tokens=True))
+        return str(self.tokenizer.decode(tokens[:end], **_DECODING))
 
     def written(self, answer: dict[str, Any], messages: Messages, tools: Any) -> str:
         """Return the text that the model should generate for an answer. Each template has its form of tool calls."""

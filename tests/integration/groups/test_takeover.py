@@ -44,6 +44,7 @@ def test_the_owner_returns_stops_everybody_and_outlasts_the_trusted_member(tmp_p
         known = commits_of(run)
         run.allow(0.6)
         run.wait(lambda: run.wait_syncer(is_owner=False)["commits"] > len(known), "a commit of the member")
+        assert run.ask("status", run.folder)["commits"] > len(known)
         assert run.stop(trusted) == 0
         run.repeat()
         run.wait_said(run.owner, f"run `geo-diloco group trust lab {trusted} --revoke`")

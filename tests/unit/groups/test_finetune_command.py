@@ -191,7 +191,7 @@ def test_the_time_left_falls_smoothly_although_its_estimate_doubles_between_repo
 def test_a_log_gets_the_same_progress_once(monkeypatch, capsys):
     monkeypatch.setattr("geo_diloco.cli.run_view.LINE_EVERY_S", 0)
     view = RunView()
-    for share, left_s in ((0.1, 50), (0.1, 70), (0.2, 40)):
+    for share, left_s in ((0.1, 50), (0.1, 70), (0.08, 70), (0.2, 40)):
         view.show(RunProgress(phase="training", share=share, left_s=left_s))
     assert capsys.readouterr().err.splitlines() == ["training, 10%, 50 s left", "training, 20%, 40 s left"]
 
