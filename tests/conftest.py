@@ -17,7 +17,7 @@ import hypothesis
 import psutil
 import pytest
 
-from tests.support import forks, prepared
+from tests.support import costs, forks, prepared
 from tests.support import virtual_time as virtual
 from tests.support.tiers import QUICK_PATHS, SLOW_PATHS, WEEKLY_CASES
 
@@ -76,7 +76,10 @@ EXPECTED_SKIPS = {
 """What a Linux machine without a GPU cannot do. With --strict-skips, any other reason fails the test."""
 
 
-def pytest_configure() -> None:
+def pytest_configure(config: pytest.Config) -> None:
+    config.pluginmanager.register(costs.Meter())
+    if not _IS_SHARE:
+        config.pluginmanager.register(costs.Recorder())
     pytest.register_assert_rewrite(*(f"tests.journeys.{name}" for name in ("checks", "events", "group", "run")))
 
 
