@@ -54,75 +54,38 @@ plugins:
 nav:
   - Start here:
       - Overview: index.md
+      - guides/install.md
       - tutorial.md
       - FAQ: faq.md
-      - Alternatives: alternatives.md
-  - Own a run:
+  - Fine-tune:
       - guides/finetune.md
-      - guides/groups.md
-      - guides/chat.md
-      - guides/judging.md
-      - guides/use-the-model.md
-      - guides/step-by-step.md
-      - guides/running.md
-      - guides/models.md
-      - guides/large-models.md
-      - guides/exporting.md
       - guides/data.md
-      - guides/own-data.md
-      - guides/access.md
-      - guides/monitoring.md
-      - guides/health.md
-      - guides/tuning.md
-      - guides/recovery.md
-      - guides/upgrading.md
-      - guides/simulation.md
-  - Join a run:
-      - guides/install.md
+      - guides/groups.md
       - guides/volunteering.md
-      - guides/windows-and-macos.md
-      - guides/gpus.md
-      - guides/rented.md
+      - guides/exporting.md
+  - Train across sites:
+      - guides/running.md
+      - guides/clusters.md
       - guides/networks.md
-      - guides/doctor.md
-  - Write a script:
-      - guides/own-model.md
+      - guides/access.md
+      - guides/tuning.md
+      - guides/monitoring.md
+      - guides/recovery.md
+  - Your own model or code:
+      - guides/models.md
       - guides/post-training.md
       - guides/training-scripts.md
-      - guides/clusters.md
   - Reference:
+      - reference/benchmarks.md
       - reference/cli.md
       - reference/api.md
-      - reference/configuration.md
-      - reference/init.md
-      - reference/learner.md
-      - reference/corpora.md
       - reference/rows.md
-      - reference/memory.md
       - reference/formats.md
-      - reference/guarantees.md
-      - reference/threat-model.md
       - reference/limits.md
-      - reference/bootstrap.md
-      - reference/maintainer-tools.md
-      - reference/glossary.md
-  - Measurements:
-      - reference/benchmarks.md
-      - reference/race.md
-      - reference/study.md
   - Design:
       - design/architecture.md
       - design/protocol.md
       - design/election.md
-      - design/collectors.md
-      - design/closing.md
-      - design/planning.md
-      - design/compaction.md
       - design/numerics.md
-      - design/streaming.md
+      - design/planning.md
       - design/transport.md
-      - design/systems.md
-      - design/access.md
-      - design/groups.md
-      - design/defences.md
-      - design/simulators.md

@@ -1,1 +1,1 @@
-"""A race to a target loss against other tools. docs/reference/race.md describes the method."""
+"""A race to a target loss against other tools. benchmarks/race/README.md describes the method."""

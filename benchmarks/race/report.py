@@ -1,4 +1,4 @@
-"""Rewrite the tables in docs/reference/race.md and its plots in docs/images from the stored results."""
+"""Rewrite the tables in benchmarks/race/README.md and its plots from the stored results."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from benchmarks.race.plan import Record, best_loss, seconds_of
 from benchmarks.race.plot import draw
 from benchmarks.race.referee import time_to_target
 
-_DOCS = Path(__file__).resolve().parents[2] / "docs"
+_FOLDER = Path(__file__).resolve().parent
 _PLOTS = {"thin": "race-thin.svg", "moderate": "race.svg"}
 Finals = dict[tuple[str, str], list[Record]]
 """The finals that count, by condition and tool, in the order of their seeds."""
@@ -107,14 +107,14 @@ def render(page: str, name: str, records: list[Record], references: list[Record]
 
 def rendered_files() -> dict[Path, str]:
     """Return the text that the page and each plot should have."""
-    path = _DOCS / "reference" / "race.md"
+    path = _FOLDER / "README.md"
     files = {path: path.read_text("utf-8")}
     for name in plan.TRACKS:
         folder = plan.RESULTS / name
         references = [json.loads(line) for line in (folder / "reference.jsonl").read_text("utf-8").splitlines()]
         files[path], plot = render(files[path], name, plan.read_records(folder), references)
         if plot:
-            files[_DOCS / "images" / _PLOTS[name]] = plot
+            files[_FOLDER / _PLOTS[name]] = plot
     return files
 
 

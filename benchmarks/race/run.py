@@ -67,7 +67,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     conditions = asked.condition or track.conditions
     python = shutil.which(asked.rivals)
     if python is None:
-        parser.error(f"--rivals {asked.rivals}: no such program; docs/reference/race.md describes the set-up")
+        parser.error(f"--rivals {asked.rivals}: no such program; benchmarks/race/README.md describes the set-up")
     if reason := why_no_namespaces():
         parser.error(reason)
     records = plan.read_records(results)

@@ -1,1 +1,1 @@
-"""The quality study: simulated training runs that compare settings and methods. See docs/reference/study.md."""
+"""The quality study: simulated training runs that compare settings and methods. See benchmarks/study/README.md."""

@@ -1,4 +1,4 @@
-"""Generate the tables of docs/reference/study.md from the stored results.
+"""Generate the tables of benchmarks/study/README.md from the stored results.
 
     python -m benchmarks.study.report           # print them
     python -m benchmarks.study.report --write   # update the page, between each part's markers
@@ -21,7 +21,7 @@ from geo_diloco.cli.options import answer
 from geo_diloco.runtime.storage.disk import atomic_write
 from geo_diloco.sim.train.differences import difference
 
-PAGE = Path(__file__).parents[2] / "docs/reference/study.md"
+PAGE = Path(__file__).parents[2] / "benchmarks/study/README.md"
 END = "<!-- end -->"
 HEADER = ("| Learners | Tokens | Arm | Loss, by seed | Difference |", "|--:|--:|---|---|--:|")
 
@@ -85,7 +85,7 @@ def with_tables(page: str, rows: Rows) -> str:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--write", action="store_true", help="update docs/reference/study.md")
+    parser.add_argument("--write", action="store_true", help="update benchmarks/study/README.md")
     parser.add_argument("--results", type=Path, default=RESULTS, metavar="DIR")
     given = parser.parse_args()
     rows = read_results(given.results)

@@ -1,4 +1,4 @@
-# A learner with a GPU. See docs/guides/rented.md.
+# A learner with a GPU. See docs/guides/clusters.md.
 # Build from the root of a checkout: docker build -f examples/rented/Dockerfile -t geo-diloco-learner .
 FROM python:3.11-slim-bookworm
 

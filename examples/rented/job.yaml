@@ -1,4 +1,4 @@
-# One learner that resumes after each eviction. It needs Kubernetes 1.31 or newer. See docs/guides/rented.md.
+# One learner that resumes after each eviction. It needs Kubernetes 1.31 or newer. See docs/guides/clusters.md.
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:

@@ -1,4 +1,4 @@
-# One learner on a spot instance, as a managed job. Launch it from the root of a checkout. See docs/guides/rented.md.
+# One learner on a spot instance, as a managed job. Launch it from the root of a checkout. See docs/guides/clusters.md.
 name: geo-diloco-learner
 workdir: .
 

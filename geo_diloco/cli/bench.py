@@ -1,7 +1,7 @@
 """`geo-diloco bench`: parse each benchmark's flags and print its results.
 
 A benchmark reports figures and never fails on them. Methods and results are in docs/reference/benchmarks.md.
-The help lists only the benchmarks for users; docs/reference/maintainer-tools.md describes the others.
+The help lists only the benchmarks for users; benchmarks/README.md describes the others.
 """
 
 from __future__ import annotations

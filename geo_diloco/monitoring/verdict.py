@@ -1,4 +1,4 @@
-"""Decide whether to keep a finished fine-tune's model (docs/guides/judging.md). `report.py` puts that into words."""
+"""Decide whether to keep a finished fine-tune's model (docs/guides/finetune.md). `report.py` puts that into words."""
 
 from __future__ import annotations
 

@@ -21,7 +21,7 @@ PROGRAMS = {"geo-diloco": [PYTHON, "-m", "geo_diloco"], "python": [PYTHON]}
 
 
 def test_the_steps_train_and_export_a_model(repository: Path, tmp_path: Path) -> None:
-    page = (repository / "docs/guides/step-by-step.md").read_text()
+    page = (repository / "docs/guides/running.md").read_text().partition("\n## Run across machines")[0]
 
     def blocks(language: str) -> list[str]:
         return re.findall(rf"^```{language}\n(.*?)^```", page, re.MULTILINE | re.DOTALL)

@@ -1,4 +1,4 @@
-"""Compacts a node's chain log, and gives chain bases to peers that are behind it (docs/design/compaction.md)."""
+"""Compacts a node's chain log, and gives chain bases to peers that are behind it (docs/design/protocol.md)."""
 
 from __future__ import annotations
 

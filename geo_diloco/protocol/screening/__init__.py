@@ -1,1 +1,1 @@
-"""Grade contributions against those of the other learners (docs/design/defences.md)."""
+"""Grade contributions against those of the other learners (docs/design/protocol.md)."""

@@ -2,7 +2,7 @@
 
 The syncer keeps every decision: admission, screening, weights and the chain. It also downloads each update and verifies
 its digests before it commits it. Losing a collector therefore costs only the uploads that it held, which the learners
-repeat, and the residuals of its fragments. See docs/design/collectors.md.
+repeat, and the residuals of its fragments. See docs/design/protocol.md.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Bound the records that a bootstrap stores and the requests that it serves (docs/reference/bootstrap.md)."""
+"""Bound the records that a bootstrap stores and the requests that it serves (docs/reference/limits.md)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A group's invite, and the one exchange between a member and the group's owner (docs/design/groups.md).
+"""A group's invite, and the one exchange between a member and the group's owner (docs/design/transport.md).
 
 A member sends a signed `CheckIn` with a new nonce. The owner's signed `Announcement` repeats the member's id and that
 nonce, so it is useless to another member, or at a later time.

@@ -2,7 +2,7 @@
 
 Chips fail independently, at a constant rate while they train. A *slice* is a set of chips that fail and return
 together. A *group* is a set that trains synchronously: all chips in data-parallel training, or one learner's chips in
-Decoupled DiLoCo. See docs/design/simulators.md.
+Decoupled DiLoCo. See benchmarks/README.md.
 """
 
 from __future__ import annotations

@@ -5,7 +5,7 @@
 
 A fetched layer gets tensors of its own, which are never refilled. Whatever still refers to one, such as autograd or a
 kernel's context, keeps the right values. Activation checkpointing drops those references, and fetches each layer again
-in the backward pass. docs/design/streaming.md compares this with the offloading of accelerate and torch.
+in the backward pass. docs/design/architecture.md compares this with the offloading of accelerate and torch.
 """
 
 from __future__ import annotations

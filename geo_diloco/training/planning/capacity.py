@@ -44,7 +44,7 @@ class MergeCost:
     """Applying another server's update."""
 
 
-# See "Merge cost" in docs/reference/benchmarks.md. The last two rows are without compiled kernels, so
+# See "Merge cost" in benchmarks/README.md. The last two rows are without compiled kernels, so
 # they overestimate the cost of large sparse fragments.
 MERGE_COSTS = {
     "int4": MergeCost(delta=3.1, outer_step=11.1, apply=6.5),

@@ -1,6 +1,6 @@
 """Tested manifests: the demo's, and variants with the examples' models for `simulate train --model`.
 
-The demo's settings come from the study in docs/reference/study.md.
+The demo's settings come from the study in benchmarks/study/README.md.
 """
 
 from __future__ import annotations

@@ -101,7 +101,7 @@ def test_warnings_fail_only_when_strict() -> None:
 
 
 def test_every_code_is_documented(repository: Path) -> None:
-    page = (repository / "docs/guides/doctor.md").read_text()
+    page = (repository / "docs/guides/networks.md").read_text()
     assert re.findall(r"^\| `([a-z-]+)` \|", page, re.MULTILINE) == list(FIXES)
     assert {code.partition("-")[0] for code in FIXES} == set(CHECKS)
 

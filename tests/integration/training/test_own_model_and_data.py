@@ -27,7 +27,7 @@ def edit(path, **sections):
 
 
 def test_a_cnn_script_joins_with_five_changed_lines(tmp_path, monkeypatch, repository):
-    guide = (repository / "docs/guides/own-model.md").read_text()
+    guide = (repository / "docs/guides/training-scripts.md").read_text()
     diff, metrics = (re.findall(rf"```{kind}\n(.*?)```", guide, re.DOTALL)[0] for kind in ("diff", "python"))
     assert sum(line.startswith("+") for line in diff.splitlines()) <= 5
     script = "\n".join(line[1:] for line in diff.splitlines() if not line.startswith("-"))

@@ -225,7 +225,7 @@ def test_the_trainers_callback(name, text_run, trains_briefly):
     "training-scripts: Chat runs",
     "training-scripts: Learning rate",
     "training-scripts: Smaller batches",
-    "own-data: Each site's loss",
+    "data: Each site's loss",
 )
 def test_lines_for_a_script_that_has_a_learner(name, chat_run, monkeypatch):
     def evaluate(model):
@@ -261,11 +261,11 @@ def test_an_example_under_torchrun(name, tmp_path):
         assert founder.status()["commits"] >= 4
 
 
-@covers("own-model: Change the script", "own-model: Report accuracy")
+@covers("training-scripts: Change the script", "training-scripts: Report accuracy")
 def test_a_script_with_its_own_model(name, tmp_path, monkeypatch, trains_briefly):
     method = textwrap.indent(SNIPPETS[name], "    ") if name.endswith("accuracy") else ""
     module = "measured_cnn" if method else "plain_cnn"
-    script = SNIPPETS["own-model: Change the script"].replace("\n\ndef train", f"\n{method}\n\ndef train")
+    script = SNIPPETS["training-scripts: Change the script"].replace("\n\ndef train", f"\n{method}\n\ndef train")
     (tmp_path / f"{module}.py").write_text(script)
     monkeypatch.syspath_prepend(tmp_path)
     command("init", "run.toml", "--factory", f"{module}:Net")
@@ -335,9 +335,9 @@ def exports(chat_run, tmp_path_factory):
 
 
 @covers(
-    "use-the-model: transformers",
-    "use-the-model: transformers 2",
-    "step-by-step: 8. Load the model",
+    "exporting: transformers",
+    "exporting: transformers 2",
+    "running: 8. Load the model",
     "talk.py",
 )
 def test_an_export_is_used(name, exports, monkeypatch, capsys):

@@ -68,7 +68,7 @@ def hidden_in(command: Any, path: str = "") -> Iterator[str]:
 
 def test_everything_hidden_is_on_the_page_for_maintainers(repository: Path) -> None:
     assert sorted(hidden_in(typer.main.get_command(cli.app))) == sorted(FOR_MAINTAINERS + CHILD_PROCESSES)
-    page = (repository / "docs/reference/maintainer-tools.md").read_text("utf-8")
+    page = (repository / "benchmarks/README.md").read_text("utf-8")
     assert not [each for each in FOR_MAINTAINERS + CHILD_PROCESSES if f"`{each}" not in page]
 
 

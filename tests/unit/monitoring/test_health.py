@@ -198,7 +198,7 @@ def test_a_rollback_explains_the_pause_without_hiding_a_problem(changes):
 
 
 def test_the_guide_lists_every_code():
-    guide = (Path(__file__).parents[3] / "docs/guides/health.md").read_text()
+    guide = (Path(__file__).parents[3] / "docs/guides/monitoring.md").read_text()
     assert [code for code in CODES if f"`{code}`" not in guide] == []
 
 
