@@ -106,6 +106,8 @@ class Policies:
     """In a run with a budget, a learner's limit lets it train only a little beyond its last report."""
     closes_scripts_plainly: bool = _since(9)
     """A script run's closing rounds have no outer momentum, even if no plan came in time to end it."""
+    steadies_script_limits: bool = _since(9)
+    """In a script run, work that is merged before its learner has reported it does not lower the limits."""
 
 
 _FIRST_REVISIONS: dict[str, int] = {each.name: each.metadata["since"] for each in fields(Policies)}

@@ -46,10 +46,19 @@ def trained_tokens(ledger: Ledger, inbox: Inbox, reporting: Sequence[Member]) ->
 
 def unmerged_tokens(member: Member, sizes: Sequence[int]) -> int:
     """Return a learner's backlog, less the commits that it had not seen when it reported."""
+    return max(0, _backlog_balance(member, sizes))
+
+
+def merged_unreported_tokens(member: Member, sizes: Sequence[int]) -> int:
+    """Return the tokens by which a learner's merged work has overtaken its last report."""
+    return max(0, -_backlog_balance(member, sizes))
+
+
+def _backlog_balance(member: Member, sizes: Sequence[int]) -> int:
     if member.backlog is None:
         return 0
     merged = sum(sizes[each.fragment] * each.tokens for each in member.merges if each.seq > member.backlog.seq)
-    return max(0, member.backlog.tokens - merged // max(1, sum(sizes)))
+    return member.backlog.tokens - merged // max(1, sum(sizes))
 
 
 def divide(

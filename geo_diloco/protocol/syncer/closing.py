@@ -21,7 +21,13 @@ from geo_diloco.protocol.plan import CLOSING_CODEC
 from geo_diloco.protocol.reasons import Reason, Why
 from geo_diloco.protocol.schedule import PROGRESS_MS
 from geo_diloco.protocol.status import MissingWork
-from geo_diloco.protocol.syncer.budget import divide, trained_tokens, unmerged_tokens, within_leads
+from geo_diloco.protocol.syncer.budget import (
+    divide,
+    merged_unreported_tokens,
+    trained_tokens,
+    unmerged_tokens,
+    within_leads,
+)
 from geo_diloco.protocol.syncer.inbox import Inbox
 from geo_diloco.protocol.syncer.membership import NEVER, Member, Membership, transfer_ms
 from geo_diloco.protocol.syncer.open_rounds import OpenRounds
@@ -233,6 +239,17 @@ class Closing:
         reporting = [member for member in expected if member.obeys_limits]
         return self._rounds.rules.stop.tokens - trained_tokens(self._ledger, self._inbox, reporting)
 
+    def _tokens_to_divide(self, reporting: list[Member]) -> int:
+        """Limits count from the learners' reports, so work that was merged ahead of those is still part of them.
+
+        A limit that is too low is raised once it is reached, but by then a script has hurried its schedule.
+        """
+        rules = self._rounds.rules
+        remaining = self._remaining_tokens(reporting)
+        if remaining <= 0 or rules.script is None or not rules.policies.steadies_script_limits:
+            return remaining
+        return remaining + sum(merged_unreported_tokens(member, self._ledger.num_elements) for member in reporting)
+
     def _is_trained(self, learners: list[Member], expected: list[Member], now: MonoMs) -> bool:
         """Return whether merging the work trained so far would satisfy the stop rule."""
         if sum(member.tokens for member in learners) == self._tokens_at_resume:
@@ -273,7 +290,7 @@ class Closing:
         limits: dict[PeerId, int] = {}
         if cadence is not None and self._has_budget(learners):
             reporting = [member for member in expected if member.obeys_limits]
-            limits = divide(self._remaining_tokens(expected), obeying, reporting, cadence, now)
+            limits = divide(self._tokens_to_divide(reporting), obeying, reporting, cadence, now)
             limits = within_leads(limits, learners, cadence, self._rounds.rules)
         if self._absent:  # their work may complete the budget, so a learner that has reached its limit keeps it
             obeying = [member for member in obeying if not _may_wait(member)]

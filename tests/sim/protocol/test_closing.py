@@ -7,7 +7,7 @@ from math import ceil
 
 import pytest
 
-from geo_diloco.manifest import CodecSpec, ElectionSpec, RunRules, StopSpec, SyncSpec
+from geo_diloco.manifest import CodecSpec, ElectionSpec, OuterSpec, RunRules, ScriptSpec, StopSpec, SyncSpec
 from geo_diloco.protocol.amendments import Changes
 from geo_diloco.protocol.effects import Note, Send
 from geo_diloco.protocol.events import BytesMoved, SampleTaken, StepDone
@@ -93,6 +93,14 @@ def test_one_learner_trains_exactly_the_budget():
     ending = Ending(plan_of(learners(100), stop=StopSpec(tokens=30 * STEP_TOKENS)))
     ending.assert_all_work_is_merged()
     assert ending.steps == {1: 30}
+
+
+@pytest.mark.parametrize("step_ms", [45, 70])
+def test_a_lone_scripts_limit_stays_at_the_budget_while_merges_overtake_its_reports(monkeypatch, step_ms):
+    monkeypatch.setattr(world, "RunRules", partial(RunRules, script=ScriptSpec()))
+    ending = Ending(plan_of(learners(step_ms), outer=OuterSpec(eta=1.0, mu=0.0)))
+    limits = [each.tokens for _, _, each in ending.messages if isinstance(each, TrainingLimit) and not each.is_closing]
+    assert BUDGET - 1 <= min(limits) <= max(limits) <= BUDGET  # a backlog is rounded up
 
 
 @pytest.mark.parametrize("quorum", [1, 3])
