@@ -22,6 +22,9 @@ SCRIPT_MERGES_MIN = 8
 """Outer momentum needs this many merges, and a script run has no longer budget to make up for fewer."""
 SCRIPT_SETTLING_SHARE = 0.15
 """The last part of a script run, which has no outer momentum."""
+SCRIPT_SETTLING_MERGES = 2
+"""Slow links lengthen that part to this many intervals, which training needs to correct the last long step."""
+SCRIPT_SETTLING_SHARE_MAX = 0.5
 
 
 def own_budget(rules: RunRules) -> int:
@@ -88,14 +91,16 @@ def script_outer(learners: int) -> tuple[float, float]:
     return 1.0, 1 - 1 / min(learners, SCRIPT_GAIN_MAX)
 
 
-def is_settling(rules: RunRules, progress: float, unmerged_tokens: int) -> bool:
+def is_settling(rules: RunRules, progress: float, unmerged_tokens: int, learners: int) -> bool:
     """Return whether a script run is so near its end that outer momentum would do harm.
 
     It keeps moving the weights after the script has lowered its rate, so that neither training nor the statistics of
     BatchNorm can follow them.
     """
     unmerged = unmerged_tokens / rules.stop.tokens if rules.stop.tokens else 0.0
-    return rules.script is not None and progress + unmerged >= 1 - SCRIPT_SETTLING_SHARE
+    last_merges = SCRIPT_SETTLING_MERGES * rules.sync.interval_steps * learners / total_steps(rules)
+    share = min(SCRIPT_SETTLING_SHARE_MAX, max(SCRIPT_SETTLING_SHARE, last_merges))
+    return rules.script is not None and progress + unmerged >= 1 - share
 
 
 def script_first_beta(beta: float, learners: int) -> float:

@@ -109,7 +109,7 @@ class _TermTuner:
             return _with_first_interval(sized, rules_with_plan(rules, sized), fleet, max(1, len(learners)))
         if not learners or rules.adaptive is None:
             return with_resting(current, ())
-        if is_settling(rules, fleet.progress, fleet.unmerged_tokens):
+        if is_settling(rules, fleet.progress, fleet.unmerged_tokens, len(learners)):
             return replace(current, mu=0.0) if current.mu else current
         told_to_rest = current.resting
         resting = [each for each in fleet.learners if each.peer in told_to_rest and not each.is_expected]

@@ -9,6 +9,7 @@ from geo_diloco.protocol.syncer.fleet import FleetView, LearnerView
 from geo_diloco.tuning.fitting import fitted, job_of, manifest_plan
 from geo_diloco.tuning.links import FleetLinks
 from geo_diloco.tuning.schedule import best_schedule
+from geo_diloco.tuning.sharing import is_settling
 from geo_diloco.tuning.tuner import _TermTuner
 from tests.support.script_runs import script_manifest
 
@@ -51,3 +52,11 @@ def test_a_short_script_run_of_quick_steps_keeps_eight_merges():
     job = job_of(rules, plan, learners=3, num_elements=100, step_s=0.02, step_tokens=8)
     job = replace(job, usual_steps=100)
     assert best_schedule(job, FleetLinks(learners=3)).interval_steps == 1200 // 8 // 3 // 8
+
+
+@pytest.mark.parametrize(("interval", "begins_at"), [(2, 0.85), (8, 0.68), (40, 0.5)])
+def test_outer_momentum_ends_two_intervals_before_a_script_run_does(interval, begins_at):
+    rules = script_manifest().rules()
+    rules = rules_with_plan(rules, replace(manifest_plan(rules), budget=1200, step_samples=8, interval_steps=interval))
+    assert not is_settling(rules, begins_at - 0.01, 0, learners=3)
+    assert is_settling(rules, begins_at + 0.01, 0, learners=3)
