@@ -1,4 +1,4 @@
-"""Lay out `--help` under headings, with everyday commands and flags first.
+"""Lay out `--help` under headings, with everyday commands and flags first. `-h` shows only the commonest.
 
 Help is plain text because importing rich would take most of its time.
 """
@@ -31,7 +31,8 @@ SECTIONS = {
         "Simulate, measure and verify": "simulate bench replay",
     },
     "finetune": {
-        "Training": "--lora --epochs --learning-rate --sequence-length --test-data --from-scratch --revision",
+        "Training": "--lora --lora-rank --epochs --learning-rate --sequence-length --test-data "
+        "--from-scratch --revision",
         **_DATA_AND_FLEET,
         "Sharing this machine": "--max-up",
         "Memory and speed": "",
@@ -73,13 +74,28 @@ SECTIONS = {
 Machine settings follow under the heading of their group. Everything else is shown first, under "Options" or "Commands".
 """
 
+SHORT = {
+    "": "finetune chat evaluate group join relay init start status export runs doctor demo",
+    "finetune": "--group --to --gguf --prompt --answer --system --epochs --lora-rank --device",
+    "init": "--model --data --device --lora --from-scratch --private --prompt --answer --epochs --force",
+    "start": "--group --detach --run-dir --relay --host --port --announce --bootstrap --backup --dashboard",
+    "join": "--name --device --volunteer --hours --at-login --max-memory --max-disk --max-up --parallel --announce",
+    "doctor": "--device --announce --relay --strict --json",
+    "evaluate": "--predictions --compare --json --max-tokens --device --prompt --answer --system",
+    "bench star": "--learners --parameters --rate --rtt --pace --seconds --json",
+    "simulate train": "--arm --model --learners --speeds --up --down --tokens --faults --plot --json",
+    "simulate goodput": "--chips --learners --quorum --days --fleet --from-tape --plot --json",
+}
+"""The subcommands or flags that `-h` shows. For other commands, it is the same as `--help`."""
+_WANTS_SHORT = f"{__name__}.wants_short"
+
 EXAMPLES = {
     "demo": "--minutes 1 --dashboard",
-    "finetune": "HuggingFaceTB/SmolLM2-135M-Instruct chats.jsonl --group lab --to my-model",
+    "finetune": "HuggingFaceTB/SmolLM2-135M-Instruct chats.jsonl --to tuned",
     "group create": "lab --relay relay://...",
     "group trust": "lab ada bob",
     "relay": "relay.example.org",
-    "init": "--model HuggingFaceTB/SmolLM2-135M-Instruct --lora --data chats.jsonl --device cuda",
+    "init": "--model HuggingFaceTB/SmolLM2-135M --lora --data chats.jsonl",
     "preview": "run.toml",
     "start": "run.toml --host 0.0.0.0 --announce trainer.example.org",
     "join": "invite.txt --volunteer",
@@ -100,6 +116,10 @@ EXAMPLES = {
 class SectionedGroup(TyperGroup):
     """List subcommands by section, each with its whole first sentence."""
 
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        ctx.meta[_WANTS_SHORT] = "--help" not in args
+        return super().parse_args(ctx, args)
+
     def format_commands(self, ctx: Any, formatter: Any) -> None:
         commands = {name: self.get_command(ctx, name) for name in self.list_commands(ctx)}
         rows = {
@@ -107,11 +127,22 @@ class SectionedGroup(TyperGroup):
             for name, each in commands.items()
             if each and not each.hidden
         }
+        if _is_short(ctx):
+            _write_short(ctx, formatter, rows, "Commands")
+            return
         _write_sections(formatter, rows, "Commands", _sections(ctx), {})
 
 
 class SectionedCommand(TyperCommand):
     """Show an example, and list flags by section."""
+
+    def format_help_text(self, ctx: Any, formatter: Any) -> None:
+        if not _is_short(ctx):
+            super().format_help_text(ctx, formatter)
+            return
+        formatter.write_paragraph()
+        with formatter.indentation():
+            formatter.write_text((self.help or "").partition("\n\n")[0])
 
     def format_options(self, ctx: Any, formatter: Any) -> None:
         if (name := _command_name(ctx)) in EXAMPLES:
@@ -120,8 +151,22 @@ class SectionedCommand(TyperCommand):
         rows = {each.opts[0]: row for each in self.get_params(ctx) if (row := each.get_help_record(ctx))}
         arguments = {name: rows.pop(name) for name in list(rows) if not name.startswith("-")}
         _write_sections(formatter, arguments, "Arguments", {}, {})
+        if _is_short(ctx):
+            _write_short(ctx, formatter, rows, "Options")
+            return
         groups = {each.opts[0]: getattr(each, "rich_help_panel", "") for each in self.params}
         _write_sections(formatter, rows, "Options", _sections(ctx), groups)
+
+
+def _is_short(ctx: Any) -> bool:
+    return bool(ctx.meta.get(_WANTS_SHORT)) and _command_name(ctx) in SHORT
+
+
+def _write_short(ctx: Any, formatter: Any, rows: dict[str, tuple[str, str]], heading: str) -> None:
+    with formatter.section(heading):
+        formatter.write_dl([rows[name] for name in SHORT[_command_name(ctx)].split()])
+    formatter.write_paragraph()
+    formatter.write_text(f"`{ctx.command_path} --help` lists all {heading.lower()}.")
 
 
 def _sections(ctx: Any) -> dict[str, str]:

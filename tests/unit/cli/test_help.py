@@ -14,7 +14,7 @@ import typer
 from typer.testing import CliRunner
 
 from geo_diloco.cli import app as cli
-from geo_diloco.cli.help import EXAMPLES, SECTIONS
+from geo_diloco.cli.help import EXAMPLES, SECTIONS, SHORT
 from geo_diloco.common.machine_settings import SETTINGS, flag_of
 
 HIDDEN_BENCHMARKS = "codec donor failover kill memory merge overhead quality syncer transfer"
@@ -117,3 +117,16 @@ def test_each_heading_lists_its_commands_or_flags_once(
 
 def test_the_group_of_every_setting_is_a_heading_of_join() -> None:
     assert {setting.group for setting in SETTINGS.values()} == {"", *SECTIONS["join"]}
+
+
+@pytest.mark.parametrize("command", SHORT)
+def test_the_short_help_fits_a_screen_and_names_the_complete_one(command):
+    def shown(flag):
+        words = [*command.split(), flag]
+        return CliRunner().invoke(cli.app, words, prog_name="geo-diloco", terminal_width=78).stdout.splitlines()
+
+    short = shown("-h")
+    assert len(short) <= 40
+    assert max(map(len, short)) <= 80
+    assert f"{command} --help` lists all" in short[-1]
+    assert len(shown("--help")) > len(short)
