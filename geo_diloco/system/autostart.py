@@ -6,7 +6,7 @@ import os
 import plistlib
 import re
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 _UNIT = """\
@@ -19,10 +19,19 @@ Restart=on-failure
 RestartSec=30
 RestartPreventExitStatus=2 4
 KillMode=mixed
+OOMPolicy=continue
+Environment={variables}
 
 [Install]
 WantedBy=default.target
 """
+"""Without `OOMPolicy`, the member would restart whenever a learner runs out of memory, and never skip that run."""
+_KEPT_VARIABLES = re.compile(
+    r"(CUDA|HIP|ROCR)_VISIBLE_DEVICES|CUDA_DEVICE_ORDER|ZE_AFFINITY_MASK|ONEAPI_DEVICE_SELECTOR|HSA_OVERRIDE_GFX_VERSION"
+    r"|HF_(HOME|HUB_CACHE|HUB_OFFLINE|ENDPOINT)|XDG_(CACHE|STATE)_HOME|(HTTPS?|ALL|NO)_PROXY|SSL_CERT_(FILE|DIR)",
+    re.IGNORECASE,
+)
+"""They choose cards, folders and routes, and a login does not read the shell's profile."""
 _SYSTEMD_IS_RUNNING = Path("/run/systemd/system")
 
 
@@ -30,16 +39,26 @@ def add(name: str, arguments: Sequence[str], platform: str = sys.platform) -> Pa
     """Run this Python with `arguments` from the next login on. Return the file that says so. Raises OSError."""
     remove(name, platform)
     paths = _paths(name, platform)
+    variables = {key: value for key, value in os.environ.items() if _KEPT_VARIABLES.fullmatch(key)}
     if platform == "win32":
-        return _write(paths[0], _batch_file(arguments))
+        return _write(paths[0], _batch_file(arguments, variables))
     command = [sys.executable, *arguments]
     if platform == "darwin":
-        return _write(paths[0], plistlib.dumps({"Label": name, "ProgramArguments": command, "RunAtLoad": True}))
+        agent = {
+            "Label": name,
+            "ProgramArguments": command,
+            "EnvironmentVariables": variables,
+            "RunAtLoad": True,
+            "ProcessType": "Interactive",  # any other type is throttled
+        }
+        return _write(paths[0], plistlib.dumps(agent))
+    assignments = [f"{key}={value}" for key, value in variables.items()]
     unit, link, desktop_entry = paths
     if not _SYSTEMD_IS_RUNNING.is_dir():
-        line = " ".join(map(_desktop_word, command))
+        line = " ".join(map(_desktop_word, ["env", *assignments, *command]))
         return _write(desktop_entry, os.fsencode(f"[Desktop Entry]\nType=Application\nName={name}\nExec={line}\n"))
-    _write(unit, os.fsencode(_UNIT.format(command=" ".join(map(_systemd_word, command)))))
+    line = " ".join(map(_systemd_word, command)).replace("$", "$$")
+    _write(unit, os.fsencode(_UNIT.format(command=line, variables=" ".join(map(_systemd_word, assignments)))))
     link.parent.mkdir(exist_ok=True)
     link.symlink_to(unit)
     return unit
@@ -68,20 +87,22 @@ def _paths(name: str, platform: str) -> tuple[Path, ...]:
 
 def _write(path: Path, content: bytes) -> Path:
     path.parent.mkdir(parents=True, exist_ok=True)
+    path.touch(0o600)  # a proxy's address may have a password
     path.write_bytes(content)
     return path
 
 
-def _batch_file(arguments: Sequence[str]) -> bytes:
+def _batch_file(arguments: Sequence[str], variables: Mapping[str, str]) -> bytes:
     windowless = Path(sys.executable).with_name("pythonw.exe")
     program = str(windowless) if windowless.exists() else sys.executable
     words = " ".join(f'"{each.replace("%", "%%")}"' for each in (program, *arguments))
-    return f'@chcp 65001 >nul\r\n@start "" /min {words}\r\n'.encode()
+    settings = "".join(f'@set "{key}={value.replace("%", "%%")}"\r\n' for key, value in variables.items())
+    return f'@chcp 65001 >nul\r\n{settings}@start "" /min {words}\r\n'.encode()
 
 
 def _systemd_word(word: str) -> str:
     escaped = re.sub(r'["\\]', r"\\\g<0>", word).replace("\n", r"\n")
-    return '"' + re.sub(r"[%$]", r"\g<0>\g<0>", escaped) + '"'
+    return '"' + escaped.replace("%", "%%") + '"'
 
 
 def _desktop_word(word: str) -> str:
