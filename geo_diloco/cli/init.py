@@ -138,6 +138,6 @@ def _ask_for_gpus() -> bool:
         return typer.confirm("Will the learners train on GPUs?", default=True, err=True)
     from geo_diloco.node.machine.hardware import pick_device
 
-    if not (has_gpu := pick_device("auto").type not in ("cpu", "mps")):
+    if not (has_gpu := pick_device("auto").type != "cpu"):
         say("note: steps are sized for CPUs; if the learners have GPUs, repeat with --force --device cuda", err=True)
     return has_gpu

@@ -73,7 +73,7 @@ def _describe(config: PeerConfig, report: Report) -> None:
     if warning := device_warning(config.device, device):
         print(warning, file=sys.stderr)
     name = device_text(device, len(_gpus(config)) or 1)
-    report("device", name=name, has_gpu=device.type not in ("cpu", "mps"))
+    report("device", name=name, has_gpu=device.type != "cpu")
 
 
 def _gpus(config: PeerConfig) -> list[str]:

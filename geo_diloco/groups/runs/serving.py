@@ -174,7 +174,7 @@ class ServedRun:
         with lasting_imports():
             from geo_diloco.node.machine.hardware import pick_device
 
-        return pick_device(self._choices.learner.device).type not in ("cpu", "mps")
+        return pick_device(self._choices.learner.device).type != "cpu"
 
     def _has_member_gpu(self) -> bool:
         if self._host is None:

@@ -177,6 +177,15 @@ class Evaluator:
         self.by_source: tuple[float | None, ...] = ()
         """The last measurement of a mixture, by source. None for a source without held-out data."""
         self._hits: list[Tensor] = []
+        self._pass_tokens = TOKENS_MAX
+
+    def halve_passes(self) -> bool:
+        """Give later passes half of the tokens. Return False if each already has a single sequence."""
+        parts = (part for whole in self.batches() for part in _split(whole, self._pass_tokens))
+        largest = max((part.numel() for part in parts if len(part) > 1), default=0)
+        if largest:
+            self._pass_tokens = largest // 2
+        return largest > 0
 
     def hits(self) -> NDArray[np.bool_]:
         """Return for each trained token of the last measurement of chats whether it was the likeliest."""
@@ -234,7 +243,7 @@ class Evaluator:
         return loss if math.isfinite(loss) else None
 
     def _until_stopped(self, batches: Iterable[Batch], before_pass: Callable[[], None]) -> Iterator[Batch]:
-        for batch in (part for whole in batches for part in _split(whole, TOKENS_MAX)):
+        for batch in (part for whole in batches for part in _split(whole, self._pass_tokens)):
             if self._stopped:
                 return
             before_pass()

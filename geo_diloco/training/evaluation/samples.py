@@ -139,10 +139,12 @@ def _generate(model: Any, manifest: RunManifest, prompts: Sequence[list[int]], c
     # With bytes, the config's special tokens are ordinary ones.
     stop_tokens = None if manifest.data.tokenizer == "bytes" else model.generation_config.eos_token_id
     options = greedy_options(model, count) | {"eos_token_id": stop_tokens}
-    deadline = time.thread_time() + SLOW_S  # a founder measures at low priority, and may wait long for a processor
+    # A founder measures at low priority, and may wait long for a processor. Waiting for an accelerator counts.
+    clock = time.thread_time if device.type == "cpu" else time.monotonic
+    deadline = clock() + SLOW_S
 
     def check_time(*_: object, **__: object) -> bool:
-        if time.thread_time() > deadline:
+        if clock() > deadline:
             raise TimeoutError(f"this machine needs more than {SLOW_S:.0f} s for them")
         return False
 

@@ -20,7 +20,7 @@ from geo_diloco.training.evaluation.heldout import Evaluator, heldout_loss
 from geo_diloco.training.evaluation.samples import ReportSampler, has_report
 from geo_diloco.training.learner.step import Learner
 from geo_diloco.training.lifecycle.interrupts import StepInterrupted
-from geo_diloco.training.lifecycle.memory import empty_caches
+from geo_diloco.training.lifecycle.memory import empty_caches, is_out_of_memory
 from geo_diloco.training.models.hub import one_line
 
 TIME_SHARE = 0.1
@@ -131,7 +131,7 @@ class RequestedEvaluation:
         self.offer()  # the base may have gone to 4 bits since the last offer
         try:
             with self._learner.run_weights(), self._precision():
-                self._report(request, self._evaluator.measure(self._learner.model, before_pass=yield_to_closing))
+                self._report(request, self._measure(yield_to_closing))
             return
         except StepInterrupted:
             return
@@ -139,6 +139,16 @@ class RequestedEvaluation:
             self._learner.warn("evaluation", f"this learner stops measuring the held-out loss: {one_line(error)}")
             self._port.send(EvaluationOffered("none"))
         empty_caches([self._peer.device])
+
+    def _measure(self, before_pass: Callable[[], None]) -> float | None:
+        """Measure in passes that fit the device."""
+        while True:
+            try:
+                return self._evaluator.measure(self._learner.model, before_pass=before_pass)
+            except (RuntimeError, MemoryError) as error:
+                if not (is_out_of_memory(error) and self._evaluator.halve_passes()):
+                    raise
+            empty_caches([self._peer.device])
 
     def _report(self, request: EvaluationRequest, loss: float | None) -> None:
         """The final loss ends the run, so it comes last. The time to the first one sets the pause before the second."""

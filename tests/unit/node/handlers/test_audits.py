@@ -70,6 +70,15 @@ def test_an_audit_outlives_its_blobs_and_does_not_disturb_measurements(
             assert busy.losses == done.losses, "an audit also runs during a measurement"
             at_theta, descent, ascent = done.losses
             assert descent < at_theta < ascent and at_theta == pytest.approx(measured.loss)
+            for number in (3, 4):
+                for frame in frames:
+                    ctx.store.put(frame)
+                do[Audit](audit)
+                do[Evaluate](Evaluate(Seq(number)))
+                await core.wait_for(Audited, number + 2)
+                results = await core.wait_for(Evaluated, number)
+            assert (results[2].loss is None) == is_mapped
+            assert results[3].loss == measured.loss, "a measurement never yields to audits twice in a row"
         finally:
             await driver.close()
             handler.close()

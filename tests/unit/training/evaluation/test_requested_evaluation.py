@@ -10,6 +10,7 @@ from geo_diloco.config import PeerConfig
 from geo_diloco.manifest import ModelSpec, RunManifest
 from geo_diloco.protocol.events import EvaluationOffered, RequestEvaluated
 from geo_diloco.protocol.messages import EvaluationRequest
+from geo_diloco.training.evaluation import site
 from geo_diloco.training.evaluation.site import RequestedEvaluation
 from geo_diloco.training.loop.builtin import mixed_precision
 from tests.support.model_folders import LLAMA, tiny_model
@@ -17,17 +18,19 @@ from tests.support.model_folders import LLAMA, tiny_model
 CPU = torch.device("cpu")
 
 
-def answer(model, dtype, **later_settings):
+def answer(model, dtype, commits=1, is_final=False, **later_settings):
     """Return the events that a request causes."""
     peer = MagicMock(manifest=RunManifest(model=ModelSpec(config=LLAMA)), device=CPU, config=PeerConfig())
-    peer._heldout = lambda count: [torch.arange(16)[None]]
+    peer._heldout = lambda count: [torch.arange(64).view(4, 16)]
     learner = MagicMock(model=model)
     RequestedEvaluation(peer, learner, partial(mixed_precision, CPU, dtype)).offer()
     events = []
     learner._answer_requests_with.return_value.send = events.append
+    peer._send_samples = events.append
+    peer._report_sampler.return_value.answers.return_value = "answers"
     peer.config = PeerConfig(**later_settings)
     [evaluate] = learner._answer_requests_with.call_args.args
-    evaluate(EvaluationRequest(seq=3, commits=1, sequences=1, is_final=False))
+    evaluate(EvaluationRequest(seq=3, commits=commits, sequences=4, is_final=is_final))
     return events
 
 
@@ -44,3 +47,24 @@ def test_an_overflow_of_float16_is_not_reported_as_divergence(dtype, factor, las
 
 def test_a_learner_that_went_to_four_bits_says_so():
     assert EvaluationOffered("quantized") in answer(tiny_model(), torch.float32, quantize_base=True)
+
+
+@pytest.mark.parametrize(("is_final", "order"), [(False, [RequestEvaluated, str]), (True, [str, RequestEvaluated])])
+def test_only_the_final_loss_waits_for_the_answers(monkeypatch, is_final, order):
+    monkeypatch.setattr(site, "has_report", lambda manifest: True)
+    events = answer(tiny_model(), torch.float32, commits=0, is_final=is_final)
+    assert list(map(type, events[-2:])) == order
+
+
+@pytest.mark.parametrize("room", [0, 1])
+def test_a_pass_that_does_not_fit_is_halved_down_to_one_sequence(room):
+    model = tiny_model()
+    loss = answer(model, torch.float32)[-1].loss
+
+    def allocate(_, inputs):
+        if len(inputs[0]) > room:
+            raise torch.OutOfMemoryError
+
+    model.get_input_embeddings().register_forward_pre_hook(allocate)
+    expected = RequestEvaluated(3, pytest.approx(loss)) if room else EvaluationOffered("none")
+    assert answer(model, torch.float32)[-1] == expected
