@@ -5,6 +5,7 @@ import math
 import signal
 import sys
 from contextlib import ExitStack
+from dataclasses import replace
 
 import psutil
 import pytest
@@ -31,7 +32,10 @@ def with_machines(count):
 
 
 def base_of(journey):
-    return models.model_folder(journey.model)
+    """One layer is enough, since the journeys judge what a group's model learns."""
+    model = journey.model
+    config = model.config | {"num_hidden_layers": 1}
+    return models.model_folder(replace(model, name=f"{model.name}_shallow", config=config))
 
 
 def test_members_behind_routers_join_once_and_serve_three_runs(tmp_path):
@@ -155,28 +159,13 @@ def _use_after_a_run(run, member, number):
     return member.memory_info().rss, member.num_fds(), disk
 
 
-def test_a_second_finetune_waits_its_turn(tmp_path):
-    with FinetuneRun(tmp_path, with_machines(2), base_of(FIRST)) as run:
-        run.create("--announce", "127.0.0.1", "--port", free_port(2))
-        run.start_member(*run.member_names)
-        run.wait_waiting(run.member_names)
-        run.finetune("first")
-        run.wait_ready(run.learners)
-        run.begin("next", *run.arguments, "--epochs", 0.5, "--to", "second")
-        run.wait(lambda: "waiting for an earlier" in run.log("next"), "the second command to wait")
-        run.reach_midway()
-        assert len(list(run.state_of(run.owner).glob("runs/*/manifest.json"))) == 1
-        run.finish()
-        run.expect_end("next")
-        assert checks.Export(tmp_path / "second").facts["final"]
-        assert run.log(run.member_names[0]).count(": training") == 2
-
-
-def test_a_groups_run_takes_a_released_learner_and_a_standby(tmp_path):
+def test_a_groups_run_takes_a_released_learner_and_a_standby_while_a_second_finetune_waits(tmp_path):
     with FinetuneRun(tmp_path, with_machines(2), base_of(FIRST)) as run:
         run.gather()
         run.finetune("model")
         run.wait_ready(run.learners)
+        run.begin("next", *run.arguments, "--epochs", 0.5, "--to", "second")
+        run.wait_said("next", "waiting for an earlier")
         relay = run.printed("relay")["relay"]
         flags = "--no-train", "--relay", relay, "--host", "127.0.0.1", "--port", 0, "--run-dir", "standby"
         run.begin("standby", "join", run.folder / "invite.txt", *flags)
@@ -189,12 +178,19 @@ def test_a_groups_run_takes_a_released_learner_and_a_standby(tmp_path):
         founder = run.status_now()["peer"]
         run.command("handover", run.folder)
         run.wait(lambda: run.status_now()["peer"] != founder, "the standby to take over")
+        assert len(list(run.state_of(run.owner).glob("runs/*/manifest.json"))) == 1
+        run.processes["next"].send_signal(signal.SIGSTOP)  # so that the tokens below are those of the first run
         run.finish(3)
         run.expect_end("old")
         assert checks.Export(tmp_path / "model").facts["final"]
         assert json.loads((tmp_path / "old/summary.json").read_text())["tokens_merged"] > 0
         assert run.members()[run.member_names[0]]["tokens"] > 0
         assert "held-out" in run.log(run.owner).rpartition("final model")[2].lower()
+
+        run.processes["next"].send_signal(signal.SIGCONT)
+        run.expect_end("next")
+        assert checks.Export(tmp_path / "second").facts["final"]
+        assert run.log(run.member_names[0]).count(": training") == 2
         checks.no_traceback(run)
 
 
