@@ -13,14 +13,29 @@ import pytest
 from geo_diloco import tape
 from geo_diloco.bench.harness.runs import long_demo
 from geo_diloco.demo.files import toml_from_manifest
-from geo_diloco.demo.processes import PROGRAM, Child, Children
+from geo_diloco.demo.processes import Child, Children
 from geo_diloco.node.addresses.settings import read_ports
 from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.runtime.net.client import poll_status
+from tests.support.forks import PYTHON
 from tests.support.tiny_language import TINY_MODEL
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
+
+ON_SMALL_DISK = """
+import ctypes, os, runpy, subprocess, sys
+from pathlib import Path
+
+NEW_USERS, NEW_MOUNTS = 0x10000000, 0x20000
+as_root = {"setgroups": "deny", "uid_map": f"0 {os.getuid()} 1", "gid_map": f"0 {os.getgid()} 1"}
+assert ctypes.CDLL(None).unshare(NEW_USERS | NEW_MOUNTS) == 0
+for name, text in as_root.items():
+    Path("/proc/self", name).write_text(text)
+subprocess.run(["mount", "-t", "tmpfs", "-o", "size=200m", "tmpfs", sys.argv.pop(1)], check=True)
+runpy.run_module("geo_diloco", run_name="__main__")
+"""
+"""Does what `unshare -rm` does, behind which a peer could not be a fork."""
 
 
 def disk_lines(child: Child, since: int) -> list[str]:
@@ -33,16 +48,16 @@ def fill(path: Path) -> None:
         file.writelines(iter(lambda: bytes(1 << 20), b""))
 
 
-def test_a_full_disk_is_reported_once_by_its_owner(tmp_path: Path, repository: Path) -> None:
+def test_a_full_disk_is_reported_once_by_its_owner(tmp_path: Path) -> None:
     disk = tmp_path / "mount"
     disk.mkdir()
-    mounted = ("unshare", "-rm", "sh", "-c", 'mount -t tmpfs -o size=200m tmpfs "$0" && exec "$@"', str(disk))
-    if not shutil.which("unshare") or subprocess.run([*mounted, "true"], capture_output=True).returncode:
+    probe = "unshare", "-rm", "mount", "-t", "tmpfs", "tmpfs", disk
+    if not shutil.which("unshare") or subprocess.run(probe, capture_output=True).returncode:
         pytest.skip("needs mount namespaces")
     run = replace(long_demo(), model=replace(TINY_MODEL, factory_arguments={"width": 32}))
     run = replace(run, data=replace(run.data, batch_size=1), sync=replace(run.sync, interval_steps=8))
     (tmp_path / "run.toml").write_text(toml_from_manifest(run))
-    with Children(tmp_path, program=(*mounted, "env", f"PYTHONPATH={repository}", *PROGRAM)) as children:
+    with Children(tmp_path, program=(PYTHON, "-c", ON_SMALL_DISK, str(disk))) as children:
         here = ("--run-dir", str(disk / "run"))
         founder = children.start("founder", "start", str(tmp_path / "run.toml"), *here, "--port", "0", "--json")
         # The founder prints the name of its invite's file, which exists only in its own namespace.
