@@ -44,7 +44,13 @@ def test_other_libraries_and_other_import_settings_get_a_true_start(tmp_path):
     assert is_fork(PYTHONPATH=str(tmp_path)), "a cache folder has that name too"
     (tmp_path / "transformers/__init__.py").touch()
     assert not is_fork(PYTHONPATH=str(tmp_path))
-    assert not is_fork(HF_HOME=str(tmp_path))
+    assert not is_fork(HF_HUB_OFFLINE="0")
+
+
+def test_a_fork_uses_its_own_hub_cache(tmp_path):
+    code = f"{IS_FORK}; from huggingface_hub import constants; print(constants.HF_HUB_CACHE)"
+    output = subprocess.check_output([PYTHON, "-c", code], env=os.environ | {"HF_HUB_CACHE": str(tmp_path)}, text=True)
+    assert output.splitlines() == ["True", str(tmp_path)]
 
 
 def test_a_fork_of_other_code_has_nothing_of_the_current_package(tmp_path):

@@ -7,14 +7,14 @@ from collections import Counter
 
 from allpairspy import AllPairs
 
-from tests.journeys.choices import IMPOSSIBLE, PINNED, REFUSED, TABLE, Journey
+from tests.journeys.choices import IMPOSSIBLE, PAIRED, PINNED, POPULAR, REFUSED, TABLE, UNPAIRED, Journey
 
-SEED = int(os.environ.get("JOURNEY_SEED") or 95)
-"""Another seed gives other journeys for the same pairs."""
+SEED = int(os.environ.get("JOURNEY_SEED") or 0)
+"""Any other seed than 0 replaces `PAIRED` with random journeys for the same pairs."""
 _EXCLUDED = [*IMPOSSIBLE, *(names for names, _ in REFUSED.values())]
 _COLUMNS = [[each.name for each in column] for column in TABLE.values()]
-_COSTS = {each.name: each.cost for column in TABLE.values() for each in column}
-_PINNED = [text.split("-") for text in PINNED]
+_COSTS = {each.name: each.cost for column in (*TABLE.values(), UNPAIRED) for each in column}
+_PINNED = [text.split("-") for text in PINNED + POPULAR]
 
 
 def is_feasible(names):
@@ -33,12 +33,13 @@ def feasible_pairs():
 def journeys(seed):
     chance = random.Random(seed)
     columns = [chance.sample(column, len(column)) for column in _COLUMNS]
-    rows = list(AllPairs(columns, filter_func=is_feasible))
+    rows = list(AllPairs(columns, filter_func=is_feasible)) if seed else [text.split("-") for text in PAIRED]
     while missing := feasible_pairs() - _count_pairs(rows).keys():  # with a filter, allpairspy may give up early
         rows.append(_row_with(min(missing), columns, missing))
-    _economise(rows, chance)
+    if seed:
+        _economise(rows, chance)
     _add_second_learners(rows)
-    return [Journey.named(text) for text in [*PINNED, *map("-".join, rows), *REFUSED]]
+    return [Journey.named(text) for text in [*PINNED, *map("-".join, rows), *POPULAR, *REFUSED]]
 
 
 def _count_pairs(rows):

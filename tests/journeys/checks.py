@@ -26,6 +26,14 @@ class Export:
         self.facts = json.loads((folder / "geo_diloco.json").read_text())
 
 
+def _output_of(*words):
+    """Run a command that only reads files in this process, which has everything loaded."""
+    result = CliRunner().invoke(app, list(map(str, words)), catch_exceptions=False)
+    assert result.exit_code == 0, result.output
+    assert "Traceback" not in result.output
+    return result.stdout
+
+
 def no_traceback(run):
     for log in [*run.root.glob("*.log"), *run.root.glob("*/standby/console.log"), *run.root.glob("**/log*.jsonl")]:
         assert "Traceback" not in log.read_text(errors="replace"), log
@@ -64,7 +72,7 @@ def evaluate_agrees(run, export):
     run.journey.data.write(rows, pairs)
     written = run.root / "predictions.jsonl"
     words = "evaluate", export.folder, rows, "--predictions", written, "--max-tokens", 8, "--device", "cpu"
-    CliRunner().invoke(app, list(map(str, words)), catch_exceptions=False)
+    _output_of(*words)
     records = list(map(json.loads, written.read_text().splitlines()))
     assert [(each["prompt"], each["expected"]) for each in records] == pairs
     tokens, start = models.encode(export.tokenizer, *pairs[0], is_chat=True)
@@ -115,7 +123,7 @@ def bases_were_streamed(run):
 def replay_passes(run):
     learners = [] if run.journey.network.is_group else run.learners  # members have deleted their files
     for folder in ["founder", *learners, *run.root.glob("*/standby")]:
-        result = run.ask("replay", folder)
+        result = json.loads(_output_of("replay", run.root / folder, "--json").splitlines()[-1])
         assert result["divergence"] is None
         assert result["num_events"] > 0
         assert result["gaps"] == 0
@@ -167,7 +175,8 @@ def reported_loss_is_true(run, status, export):
     if run.journey.network.uses_finetune:  # it writes no manifest that `preview` could read
         assert export.facts["heldout_loss"] == pytest.approx(status["heldout"][-1][1])
         return
-    rows = [json.loads(line) for line in run.command("preview", "run.toml", "--json").splitlines() if line[:1] == "{"]
+    preview = _output_of("preview", run.root / "run.toml", "--json")
+    rows = [json.loads(line) for line in preview.splitlines() if line[:1] == "{"]
     rows = [row for row in rows if row.pop("split") == "heldout"]
     batch = {key: torch.tensor([row[key] for row in rows]) for key in rows[0]}
     with torch.no_grad():

@@ -233,6 +233,37 @@ FINETUNED = [
 ]
 """Journeys of `finetune`, alone and with a group."""
 
+PAIRED = [
+    "learner_killed-llama_bf16-ddp-lora-own_parquet-private-invite-3",
+    "learner_killed-gemma3_base-default-full-described-group-syncer_folder-2",
+    "learner_killed-gemma3_base-v060-scratch-own_parquet-open-syncer_folder-1",
+    "learner_killed-qwen3_base_fp16-ddp-full-text-open-learner_folder-2",
+    "learner_killed-gpt2_fp32-fsdp-scratch-csv-private-learner_folder-2",
+    "learner_killed-moe_bf16-frugal-qlora-own_parquet-relay-invite-3",
+    "founder_killed-llama_bf16-fsdp-lora-own_parquet-open-learner_folder-1",
+    "founder_killed-qwen3_base_fp16-default-qlora-csv-thin-best-1",
+    "founder_killed-qwen3_base_fp16-ddp-continued-described-relay-best-1",
+    "founder_killed-qwen3_base_fp16-v060-scratch-messages-private-invite-2",
+    "founder_killed-gpt2_fp32-frugal-full-messages-relay-best-3",
+    "founder_killed-moe_bf16-default-scratch-text-group-syncer_folder-1",
+    "takeover-gemma3_base-fsdp-scratch-text-relay-best-3",
+    "takeover-qwen3_base_fp16-frugal-full-own_parquet-thin-syncer_folder-3",
+    "takeover-gpt2_fp32-ddp-qlora-described-group-syncer_folder-1",
+    "takeover-moe_bf16-v060-continued-csv-private-learner_folder-1",
+    "rollback-llama_bf16-frugal-scratch-described-open-learner_folder-3",
+    "rollback-gemma3_base-default-qlora-messages-private-best-1",
+    "rollback-qwen3_base_fp16-fsdp-continued-messages-group-syncer_folder-3",
+    "rollback-gpt2_fp32-v060-lora-text-thin-invite-1",
+    "rollback-moe_bf16-ddp-full-csv-relay-best-2",
+    "extend-llama_bf16-frugal-lora-csv-group-best-1",
+    "extend-llama_bf16-v060-qlora-text-relay-learner_folder-1",
+    "extend-gemma3_base-ddp-scratch-messages-thin-learner_folder-1",
+    "extend-qwen3_base_fp16-default-lora-described-private-syncer_folder-2",
+    "extend-gpt2_fp32-default-continued-own_parquet-open-invite-1",
+    "extend-moe_bf16-fsdp-full-described-thin-invite-3",
+]
+"""Few and cheap journeys for the pairs that `PINNED` and `POPULAR` lack. `cases.py` adds others for a new value."""
+
 REFUSED = {
     "calm-llama_bf16-fsdp-qlora-messages-open-syncer_folder-1": ({"fsdp", "qlora"}, "GD-103"),
     "calm-llama_bf16-v060-lora-described-open-syncer_folder-1": ({"v060", "described"}, "GD-202"),

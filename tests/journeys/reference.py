@@ -48,7 +48,8 @@ def losses(journey, start):
     def build(folder):
         (folder / "losses.json").write_text(json.dumps(_train(journey, start)))
 
-    folder = prepared("-".join(map(str, ["journey-reference", journey.model.name, journey.epochs, *kind])), build)
+    words = "journey-reference", journey.model.name, float(journey.epochs), *kind
+    folder = prepared("-".join(map(str, words)), build)
     return json.loads((folder / "losses.json").read_text())
 
 
@@ -83,7 +84,7 @@ def _train(journey, start):
     if not is_chat:
         examples = [(tokens, 1) for tokens, _ in examples]
     parameters = [each for each in model.parameters() if each.requires_grad]
-    optimizer = torch.optim.AdamW(parameters, lr=journey.learning_rate, betas=(0.9, 0.95))
+    optimizer = torch.optim.AdamW(parameters, lr=journey.learning_rate, betas=(0.9, 0.95), fused=True)
     steps = round(journey.epochs * len(examples) / ROWS_PER_STEP)
 
     def rate(step):
@@ -95,8 +96,8 @@ def _train(journey, start):
     rows = itertools.cycle(examples)
     model.train()
     for _ in range(steps):
-        model(**models.batch_of(list(itertools.islice(rows, ROWS_PER_STEP)))).loss.backward()
-        torch.nn.utils.clip_grad_norm_(parameters, 1.0)
+        model(**models.batch_of(list(itertools.islice(rows, ROWS_PER_STEP))), use_cache=False).loss.backward()
+        torch.nn.utils.clip_grad_norm_(parameters, 1.0, foreach=True)
         optimizer.step()
         optimizer.zero_grad()
         schedule.step()

@@ -65,7 +65,9 @@ class Run(Peers):
 
     def begin(self, name, *arguments, variables=None, code=REPOSITORY, module=command):
         environment = self._environment | (variables or {})
-        self.start(name, *arguments, module=module.__name__, environment=environment, code=code, cwd=self.root)
+        has_sidecar = self.journey.midway.needs_standby and name == self.learners[0]
+        options = {"environment": environment, "code": code, "cwd": self.root, "forks_children": has_sidecar}
+        self.start(name, *arguments, module=module.__name__, **options)
 
     def command(self, *arguments):
         """Run a command that must succeed, and return its output."""

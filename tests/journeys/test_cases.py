@@ -5,7 +5,7 @@ import itertools
 import pytest
 
 from tests.journeys import cases
-from tests.journeys.choices import IMPOSSIBLE, PINNED, REFUSED, TABLE, UNPAIRED
+from tests.journeys.choices import IMPOSSIBLE, PINNED, POPULAR, REFUSED, TABLE, UNPAIRED
 
 NAMES = [each.name for column in (*TABLE.values(), UNPAIRED) for each in column]
 
@@ -25,7 +25,7 @@ def test_every_pair_is_trained_refused_or_declared_impossible(seed):
 
 @pytest.mark.parametrize("seed", [cases.SEED, cases.SEED + 1])
 def test_half_of_the_generated_journeys_have_several_learners(seed):
-    generated = [each for each in cases.journeys(seed) if str(each) not in (*PINNED, *REFUSED)]
+    generated = [each for each in cases.journeys(seed) if str(each) not in (*PINNED, *POPULAR, *REFUSED)]
     assert 2 * sum(each.fleet.size > 1 for each in generated) >= len(generated)
 
 

@@ -3,7 +3,7 @@
 import pytest
 
 from tests.journeys import cases, checks, gguf, models, task
-from tests.journeys.choices import FINETUNED, POPULAR, Journey
+from tests.journeys.choices import FINETUNED, Journey
 from tests.journeys.group import FinetuneRun, GroupRun, InternetRun
 from tests.journeys.run import Refused, Run, earlier_adapter
 
@@ -39,7 +39,7 @@ def export(run):
 @pytest.mark.slow
 @pytest.mark.integration
 @pytest.mark.filterwarnings("ignore:Found unexpected adapter keys")  # Qwen3.5's has the names of two classes
-@pytest.mark.parametrize("journey", [*cases.journeys(cases.SEED), *map(Journey.named, POPULAR + FINETUNED)], ids=str)
+@pytest.mark.parametrize("journey", [*cases.journeys(cases.SEED), *map(Journey.named, FINETUNED)], ids=str)
 def test_journey(journey, tmp_path):
     with run_of(journey, tmp_path) as run:
         try:

@@ -43,7 +43,8 @@ REPOSITORY = Path(__file__).resolve().parents[2]
 _TRUE_PYTHON = os.path.normpath(PYTHON)
 """A test may set `sys.executable` to `PYTHON`, but the server cannot be a fork of itself."""
 _READ_BY_IMPORTS = ("PYTHON", "HF_", "TRANSFORMERS_", "OMP_", "MKL_", "HIVEMIND_", "HOME", "XDG_CACHE_HOME")
-_REPRODUCED = {"PYTHONPATH", "PYTHONSAFEPATH", "PYTHONUNBUFFERED"}
+_HUB_FOLDERS = ("HOME", "XDG_CACHE_HOME", "HF_HOME", "HF_HUB_CACHE")
+_REPRODUCED = {"PYTHONPATH", "PYTHONSAFEPATH", "PYTHONUNBUFFERED", *_HUB_FOLDERS}
 _PACKAGES = ("cli", "groups", "node", "runtime", "tools", "training")
 _LIBRARIES = (
     "torch._dynamo",  # the first optimizer imports it
@@ -57,6 +58,10 @@ _LIBRARIES = (
     *(f"transformers.models.{name}.modeling_{name}" for name in ("gemma3", "gpt2", "llama", "qwen3", "qwen3_moe")),
     "transformers.trainer",
     "peft",
+    "aiohttp.web",
+    "cryptography.x509",
+    "pydantic.main",
+    "typer",
 )
 _REQUEST_FD = 255
 """Where a fork keeps its request, since /proc shows the server's command line and environment."""
@@ -69,6 +74,7 @@ _connections = {}
 """To the servers, by whether they have imported this checkout's package."""
 _server = None
 _import_settings = {}
+_hub_folders = {name: os.environ[name] for name in _HUB_FOLDERS if name in os.environ}
 
 
 # ---- the caller
@@ -125,6 +131,10 @@ def _request_for(call):
     if _settings_in(environment) != _import_settings:
         return None
     words = [os.fspath(each) for each in call.args[1:]]
+    watchdog = []
+    if words[:2] == ["-I", "-S"] and PYTHON in words:  # a sidecar
+        watchdog = words[2 : words.index(PYTHON)]
+        words = words[words.index(PYTHON) + 1 :]
     options = set()
     while words[0] in ("-P", "-u", FORK_CHILDREN):
         options.add(words.pop(0))
@@ -141,6 +151,7 @@ def _request_for(call):
         return None
     return {
         "words": words,
+        "watchdog": watchdog,
         "environment": environment,
         "cwd": cwd,
         "path": path,
@@ -160,6 +171,7 @@ def _connect(has_package):
     global _server
     if not _connections:
         others = {name: value for name, value in os.environ.items() if not name.startswith(_READ_BY_IMPORTS)}
+        others |= _hub_folders
         _connections[True], with_package = socket.socketpair()
         _connections[False], without_package = socket.socketpair()
         with with_package, without_package:
@@ -280,8 +292,11 @@ def _become(caller, request_file, namespace, *streams):
     sys.stdout = io.TextIOWrapper(io.FileIO(1, "w", closefd=False), write_through=True)
     sys.stderr = io.TextIOWrapper(io.FileIO(2, "w", closefd=False), write_through=True, errors="backslashreplace")
     os.chdir(request["cwd"])
+    has_other_folders = any(os.environ.get(name) != request["environment"].get(name) for name in _HUB_FOLDERS)
     os.environ.clear()
     os.environ.update(request["environment"])
+    if has_other_folders:
+        importlib.reload(sys.modules["huggingface_hub.constants"])
     sys.executable = _TRUE_PYTHON
     subprocess.Popen._execute_child = _execute_child
     signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -297,7 +312,19 @@ def _become(caller, request_file, namespace, *streams):
     if request["forks_children"]:
         _serve_children(request["has_package"])
     sys.path[:0] = request["path"]
+    if request["watchdog"]:
+        os.execv = _run_watched
+        return [*request["watchdog"], PYTHON, *request["words"]]
     return request["words"]
+
+
+def _run_watched(_, command):
+    """Take the place of `exec` in the child of a sidecar's watchdog."""
+    signal.set_wakeup_fd(-1)
+    for number in (signal.SIGCHLD, signal.SIGTERM, signal.SIGHUP):
+        signal.signal(number, signal.SIG_DFL)
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+    _run(command[1:])
 
 
 def _serve_children(has_package):

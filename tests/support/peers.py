@@ -6,7 +6,7 @@ import signal
 import urllib.request
 
 from geo_diloco.demo.processes import Children
-from tests.support.forks import PYTHON, REPOSITORY
+from tests.support.forks import FORK_CHILDREN, PYTHON, REPOSITORY
 from tests.support.waiting import LIMIT_S, wait_until
 
 
@@ -41,11 +41,14 @@ class Peers:
         self.processes[name] = child.process
         return child.process
 
-    def start(self, name, *arguments, code=REPOSITORY, module="geo_diloco", environment=None, cwd=None):
+    def start(
+        self, name, *arguments, code=REPOSITORY, module="geo_diloco", environment=None, cwd=None, forks_children=False
+    ):
         """Run a module. `code` is the folder whose geo_diloco runs. The test's own modules stay importable."""
         environment = dict(os.environ if environment is None else environment)
         environment["PYTHONPATH"] = f"{code}{os.pathsep}{REPOSITORY}"
-        return self.launch(name, self.python, "-P", "-m", module, *arguments, environment=environment, cwd=cwd)
+        options = (FORK_CHILDREN, "-P") if forks_children else ("-P",)
+        return self.launch(name, self.python, *options, "-m", module, *arguments, environment=environment, cwd=cwd)
 
     def run(self, name, *arguments, status=0, **options):
         """Run a command to its end, check its exit status, and return its output."""
