@@ -146,7 +146,10 @@ def _keep_shard(config: pytest.Config, items: list[pytest.Item]) -> None:
 
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Run the tests with real processes first, since they are the longest, and those marked `alone` last."""
+    """Run the tests with real processes first, since they are the longest, and those marked `alone` last.
+
+    Journeys compute while most of the others wait, so they are spread among the others' files.
+    """
     _keep_shard(config, items)
 
     def stage(item: pytest.Item) -> int:
@@ -155,7 +158,11 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         return 0 if item.get_closest_marker("integration") else 1
 
     if _IS_SHARE:
-        items.sort(key=stage)
+        files = list(dict.fromkeys(each.path for each in items))
+        journeys = [each for each in items if "journeys" in each.path.parts and stage(each) == 0]
+        places = {each: 1.5 * number for number, each in enumerate(journeys)}
+        places |= {path: number for number, path in enumerate(files)}
+        items.sort(key=lambda item: (stage(item), places.get(item, places[item.path])))
 
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)
