@@ -1,7 +1,7 @@
 """Cap the tokens, weight and delta norm that a learner can claim.
 
 A claim beyond a limit may come from a liar or from an honest outlier, and the syncer cannot tell which. It therefore
-merges the work, but caps three values (see docs/design/numerics.md):
+merges the work, but caps three values (see docs/design/protocol.md):
 
     tokens   A learner's total is at most CREDIT_FACTOR times the sum of one interval of the manifest's batches and
              what the median live learner has trained since this learner joined. The excess counts towards neither
