@@ -1,6 +1,6 @@
 """One small transformer that learns from text and from captioned images together.
 
-    python examples/09_vision_language.py            # everything on this machine, in about a minute
+    python examples/09_vision_language.py            # everything on this machine, under a minute
     python examples/09_vision_language.py INVITE     # what each learner does
 
 The model and its data are in `captioner.py`. Each step has plain text and pictures of shapes with captions.

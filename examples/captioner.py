@@ -22,9 +22,10 @@ _EXTENTS = ((2, 8), (8, 2), (6, 6))
 
 def captioned_images(count: int, draws: torch.Generator) -> tuple[Tensor, Tensor]:
     """Return noisy pictures of one shape each, and captions such as "a red box"."""
-    images, captions = 0.1 * torch.randn(count, 3, SIZE, SIZE, generator=draws), []
-    for image in images:
-        colour, shape, top, left = (int(torch.randint(limit, (), generator=draws)) for limit in (3, 3, 5, 5))
+    images = 0.1 * torch.randn(count, 3, SIZE, SIZE, generator=draws)
+    choices = [torch.randint(limit, (count,), generator=draws).tolist() for limit in (3, 3, 5, 5)]
+    captions = []
+    for image, colour, shape, top, left in zip(images, *choices, strict=True):
         height, width = _EXTENTS[shape]
         image[colour, top : top + height, left : left + width] += 1
         captions.append(list(f"a {COLOURS[colour]} {SHAPES[shape]}".ljust(12).encode()))
