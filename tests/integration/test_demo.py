@@ -47,6 +47,7 @@ from geo_diloco.demo import processes
 processes.PROGRAM = {(PYTHON, "-P", "-m", "geo_diloco")}
 from geo_diloco.cli.demo import director
 director._LEAVE_S = {LIMIT_S}
+director._Chaos.KILL_AT_PROGRESS /= 5
 runpy.run_module("geo_diloco", run_name="__main__")
 """
 """The demo kills processes that are slow to leave, and on a busy machine they all are."""
@@ -183,8 +184,9 @@ def test_a_demo_trains_its_summary_is_what_the_disk_says_and_a_killed_learner_re
         demo.wait_for(r"  training .*commits [1-9]")
         invite = Invite.parse((run_dir / "invite.txt").read_text().strip())
         wait_until(has_saved_steps, "a checkpoint after the one at step 0")
-        # The kill comes halfway to the end, which leaves about 30 s to move the end again.
-        stop_at(f"stop.minutes={60 * fetch_status(invite)['progress'] + 1}")
+        # The kill comes after a tenth of the run, which leaves about a minute to move the end again.
+        minutes = 60 * fetch_status(invite)["progress"]
+        stop_at(f"stop.minutes={max(1, 10 * minutes)}")
         demo.wait_for("chaos: killed")
         stop_at("stop.minutes=60")
         wait_until(lambda: b'"StepDone"' in (victim / "tape.jsonl").read_bytes().partition(b'"Resumed"')[2], "a step")

@@ -281,6 +281,7 @@ class _Stages:
 class _Chaos:
     """Kills the last learner midway and starts it again from its own run directory."""
 
+    KILL_AT_PROGRESS = 0.5
     RESTART_AFTER_S = 2.0
 
     def __init__(self, director: Director, number: int, view: DemoView) -> None:
@@ -298,7 +299,7 @@ class _Chaos:
         if self._restarted or status is None:
             return
         if self._killed_at is None:
-            if status.progress >= 0.5 and not status.finished:
+            if status.progress >= self.KILL_AT_PROGRESS and not status.finished:
                 self._killed_at = now
                 self._director.kill_learner(self._number)
                 self._view.say(f"chaos: killed learner-{self._number} with SIGKILL")
