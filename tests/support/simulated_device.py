@@ -30,6 +30,10 @@ NAME = "simulated"
 aten = torch.ops.aten
 HALF = (torch.bfloat16, torch.float16)
 _CPU = torch._C.DispatchKeySet(torch._C.DispatchKey.CPU)
+_HOST = torch.device("cpu")
+_SEQUENCES = (tuple, list)
+_PLAIN = {int, float, bool, type(None), torch.dtype, torch.layout}
+_set_storage = partial(aten.set_.source_Storage_storage_offset.redispatch, _CPU)
 _VIEWS = {"as_strided", "view", "_reshape_alias", "unfold", "view_as_real", "view_as_complex", "set_", "is_set_to"}
 _PRODUCTS = (aten.mm.default, aten.addmm.default, aten.bmm.default)
 _ATTENTION = aten._scaled_dot_product_flash_attention_for_cpu.default
@@ -213,29 +217,25 @@ def _is_here(value):
     return isinstance(value, torch.Tensor) and value.device == DEVICE
 
 
-def _alias(tensor, storage, like):
-    view = like.storage_offset(), like.shape, like.stride()
-    if tensor.is_cpu:
-        return tensor.set_(storage, *view)
-    aten.set_.source_Storage_storage_offset.redispatch(_CPU, tensor, storage, *view)
-    return tensor
-
-
 def _to_device(host, tensor=None):
     allocation = _Allocation(host.untyped_storage())
     storage = torch._C._construct_storage_from_data_pointer(allocation.host.data_ptr(), DEVICE, allocation.size)
     storage.allocation = allocation
-    return _alias(torch._C._acc.create_empty_tensor((0,), host.dtype) if tensor is None else tensor, storage, host)
+    if tensor is None:
+        tensor = torch._C._acc.create_empty_tensor((0,), host.dtype)
+    _set_storage(tensor, storage, host.storage_offset(), tuple(host.shape), host.stride())
+    return tensor
 
 
-def _to_host(value):
-    if _is_here(value):
-        storage = value.untyped_storage().allocation.host if value.numel() else torch.UntypedStorage()
-        return _alias(torch.empty(0, dtype=value.dtype, device="cpu"), storage, value)
-    return torch.device("cpu") if isinstance(value, torch.device) else value
+def _to_host(tensor):
+    if tensor.device != DEVICE:
+        return tensor
+    storage = tensor.untyped_storage().allocation.host if tensor.numel() else torch.UntypedStorage()
+    host = torch.empty(0, dtype=tensor.dtype, device=_HOST)
+    return host.set_(storage, tensor.storage_offset(), tensor.shape, tensor.stride())
 
 
-def _check_devices(op, args, tensors):
+def _check_host_tensors(op, args, tensors):
     """Host tensors are allowed as scalars that are only read, and as indices."""
     is_indexing = op._schema.name in ("aten::index", "aten::index_put_", "aten::_index_put_impl_")
     written = args[0] if op._schema.is_mutable and args else None
@@ -244,15 +244,17 @@ def _check_devices(op, args, tensors):
             raise RuntimeError(
                 f"Expected all tensors to be on the same device, but {op} got {each.device} and {DEVICE}"
             )
-    if len(gpu.cards) > 1:
-        cards = {each.untyped_storage().allocation.card for each in tensors if _is_here(each) and each.numel()}
-        if len(cards) > 1:
-            raise RuntimeError(f"Expected all tensors to be on the same device, but {op} got tensors of two cards")
+
+
+def _check_cards(op, tensors):
+    cards = {each.untyped_storage().allocation.card for each in tensors if _is_here(each) and each.numel()}
+    if len(cards) > 1:
+        raise RuntimeError(f"Expected all tensors to be on the same device, but {op} got tensors of two cards")
 
 
 def _map(function, value):
     """Do what `tree_map` does, which takes longer than most kernels here."""
-    if isinstance(value, tuple | list):
+    if isinstance(value, _SEQUENCES):
         return type(value)([_map(function, each) for each in value])
     if isinstance(value, dict):
         return {key: _map(function, each) for key, each in value.items()}
@@ -267,34 +269,77 @@ def _widen(value):
     return value.float() if isinstance(value, torch.Tensor) else value
 
 
-def _compute(op, *args, **kwargs):
-    leaves = []
-    _map(leaves.append, (args, kwargs))
-    tensors = [each for each in leaves if isinstance(each, torch.Tensor)]
-    _check_devices(op, args, tensors)
-    hosts = {id(each): _to_host(each) for each in tensors}
-    args, kwargs = _map(lambda each: hosts[id(each)] if id(each) in hosts else _to_host(each), (args, kwargs))
+def _wide_product(op, *args, **kwargs):
+    if not _is_half(args):
+        return op(*args, **kwargs)
+    return op(*[each.float() for each in args], **kwargs).to(args[0].dtype)
+
+
+def _wide_attention(*args, **kwargs):
+    if not _is_half(args[:3]):
+        return _ATTENTION(*args, **kwargs)
+    output, logsumexp = _ATTENTION(*_map(_widen, args), **_map(_widen, kwargs))
+    return output.to(args[0].dtype), logsumexp
+
+
+def _wide_attention_backward(*args, **kwargs):
+    if args[0].dtype not in HALF:
+        return _ATTENTION_BACKWARD(*args, **kwargs)
+    gradients = _ATTENTION_BACKWARD(*_map(_widen, args), **_map(_widen, kwargs))
+    return tuple(each.to(args[0].dtype) for each in gradients)
+
+
+def _host_kernel(op):
+    """Products and attention are computed in float32, because many CPUs emulate half precision slowly."""
     if op._schema.name.startswith("aten::bitwise"):  # torch passes a wrapped number on as a number
-        result = op.overloadpacket(*args, **kwargs)
-    elif op in _PRODUCTS and _is_half(args):
-        result = op(*(each.float() for each in args), **kwargs).to(args[0].dtype)  # many CPUs emulate these slowly
-    elif op is _ATTENTION_BACKWARD and args[0].dtype in HALF:  # and these
-        wide_args, wide_kwargs = _map(_widen, (args, kwargs))
-        result = tuple(each.to(args[0].dtype) for each in op(*wide_args, **wide_kwargs))
-    elif op is _ATTENTION and _is_half(args[:3]):
-        output, logsumexp = op(*_map(_widen, args), **_map(_widen, kwargs))
-        result = output.to(args[0].dtype), logsumexp
-    else:
-        result = op(*args, **kwargs)
-    for each in tensors:
+        return op.overloadpacket
+    if op in _PRODUCTS:
+        return partial(_wide_product, op._op)
+    return {_ATTENTION: _wide_attention, _ATTENTION_BACKWARD: _wide_attention_backward}.get(op, op._op)
+
+
+def _host_arguments(values, hosts, given):
+    """Fill `hosts` with each tensor's alias, and `given` with each alias's tensor, both by id."""
+    converted = []
+    for value in values:
+        if type(value) in _PLAIN:
+            converted.append(value)
+        elif isinstance(value, _SEQUENCES):
+            converted.append(_host_arguments(value, hosts, given))
+        elif isinstance(value, torch.Tensor):
+            if (host := hosts.get(id(value))) is None:
+                host = hosts[id(value)] = _to_host(value)
+                given[id(host)] = value
+            converted.append(host)
+        else:
+            converted.append(_HOST if isinstance(value, torch.device) else value)
+    return converted
+
+
+def _device_result(value, given):
+    if isinstance(value, torch.Tensor):
+        return given[id(value)] if id(value) in given else _to_device(value)
+    if isinstance(value, _SEQUENCES):
+        return type(value)([_device_result(each, given) for each in value])
+    return value
+
+
+def _compute(op, kernel, /, *args, **kwargs):
+    """Every operator comes through here, and most kernels take less time than this function."""
+    hosts = {}
+    given = {}
+    host_args = _host_arguments(args, hosts, given)
+    if kwargs:
+        kwargs = dict(zip(kwargs, _host_arguments(kwargs.values(), hosts, given), strict=True))
+    if not hosts.keys().isdisjoint(given):  # a host tensor is its own alias
+        _check_host_tensors(op, args, given.values())
+    if len(gpu.cards) > 1:
+        _check_cards(op, given.values())
+    result = kernel(*host_args, **kwargs)
+    for each in given.values():
         if hosts[id(each)].shape != each.shape:  # an output that was resized
             _to_device(hosts[id(each)].clone(), each)
-    given = {id(hosts[id(each)]): each for each in tensors}
-
-    def restore(value):
-        return given[id(value)] if id(value) in given else _to_device(value) if torch.is_tensor(value) else value
-
-    return _map(restore, result)
+    return _device_result(result, given)
 
 
 def _copy(target, source, non_blocking=False):
@@ -370,11 +415,12 @@ def _register_kernels():
         is_native = has_kernel(full_name, "CPU") and not has_kernel(full_name, "CompositeImplicitAutograd")
         if space in libraries and (is_native or name in ("copy_", "convolution", "convolution_backward")):
             op = _find_op(space, name)
-            kernel = partial(op.redispatch, _CPU) if name.partition(".")[0] in _VIEWS else partial(_compute, op)
+            is_view = name.partition(".")[0] in _VIEWS
+            kernel = partial(op.redispatch, _CPU) if is_view else partial(_compute, op, _host_kernel(op))
             libraries[space].impl(name, {"copy_": _copy, "resize_": _resize}.get(name, kernel), "PrivateUse1")
 
     def histogram(values, *args, **kwargs):  # only GPU kernels take integers
-        return _compute(aten.histc.default, values.float(), *args, **kwargs).to(values.dtype)
+        return _compute(aten.histc.default, aten.histc.default, values.float(), *args, **kwargs).to(values.dtype)
 
     ops.impl("histc", histogram, "PrivateUse1", allow_override=True)
     for key in ("PrivateUse1", "AutogradPrivateUse1"):
