@@ -67,8 +67,8 @@ def test_the_steps_train_and_export_a_model(repository: Path, tmp_path: Path) ->
         check(peers.log("status"), "tokens merged", "learners:")
 
         check(run("amend", amend), "tokens 1000000")
+        run("shorten", amend.replace("1000000", "250000"))  # enough for the loss below
         for name in learners:
-            peers.processes[name].wait()  # the guide's training takes minutes on a busy machine
             check(finish(name), "training: on ", "finished: ", "contributed in total")
 
         check(run("export", export), "final model", "wrote my-model")

@@ -18,6 +18,7 @@ from geo_diloco.training.checkpoint.store import load_learner
 from tests.support.tiny_language import TinyLanguage
 from tests.support.torchrun import run_ranks
 from tests.support.training.checkpointed_script import Box
+from tests.support.without_dht import without_dht as without_dht
 
 pytestmark = pytest.mark.integration
 STEPS = 24

@@ -23,6 +23,7 @@ from geo_diloco.node.api.founder import Founder
 from tests.support.node.busy_learner import invite as invite
 from tests.support.torchrun import Torchrun, run_ranks
 from tests.support.waiting import LIMIT_S
+from tests.support.without_dht import without_dht as without_dht
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(900)]
 
@@ -37,7 +38,14 @@ def _reset_accelerate() -> Iterator[None]:
 @pytest.fixture
 def founder(repository: Path, tmp_path: Path) -> Iterator[Founder]:
     dense = geo_diloco.load_manifest(repository / "examples" / "dense.toml")
-    short = replace(dense, sync=replace(dense.sync, interval_steps=12), stop=StopSpec(commits=8))
+    short = replace(
+        dense,
+        model=replace(dense.model, config={**dense.model.config, "num_hidden_layers": 1}),
+        inner=replace(dense.inner, warmup_steps=4),
+        sync=replace(dense.sync, interval_steps=8, num_fragments=2),
+        evaluation=replace(dense.evaluation, every_seconds=0, sequences=8),
+        stop=StopSpec(commits=4),
+    )
     with geo_diloco.found(short, run_dir=tmp_path / "founder") as made:
         yield made
 

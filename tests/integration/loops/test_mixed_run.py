@@ -15,6 +15,7 @@ from geo_diloco.manifest import StopSpec
 from tests.support.forks import PYTHON
 from tests.support.process_run import Run, check_agreement, check_tapes
 from tests.support.torchrun import Torchrun
+from tests.support.without_dht import without_dht as without_dht
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(900)]
 

@@ -8,6 +8,7 @@ from geo_diloco.node import Founder
 from tests.support.forks import PYTHON
 from tests.support.ranks import scripts
 from tests.support.torchrun import Torchrun, run_ranks
+from tests.support.without_dht import without_dht as without_dht
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 

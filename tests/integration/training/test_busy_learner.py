@@ -24,6 +24,7 @@ from geo_diloco.training.learner import executor
 from geo_diloco.training.learner.port import CatchUpOrder, Order
 from tests.support.node.busy_learner import invite as invite
 from tests.support.node.busy_learner import make_learner, train_until
+from tests.support.without_dht import without_dht as without_dht
 
 pytestmark = pytest.mark.integration
 

@@ -26,6 +26,7 @@ from tests.support.model_folders import tiny_model
 from tests.support.packed_batches import EXAMPLES, alone, assert_gradients, packed
 from tests.support.torchrun import run_ranks
 from tests.support.waiting import LIMIT_S
+from tests.support.without_dht import without_dht as without_dht
 
 pytestmark = pytest.mark.integration
 

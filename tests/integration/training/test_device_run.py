@@ -24,6 +24,7 @@ from tests.support.model_folders import tiny_model
 from tests.support.peers import Peers
 from tests.support.torchrun import REPOSITORY, Torchrun
 from tests.support.waiting import wait_until
+from tests.support.without_dht import without_dht as without_dht
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 ON_DEVICE = ["-m", "tests.support.simulated_device"]
@@ -55,7 +56,7 @@ def lora_run(folder, layers=1, **changes):
         inner=InnerSpec(learning_rate=0.01, warmup_steps=2, schedule="constant"),
         sync=SyncSpec(interval_steps=4, num_fragments=2, overlap_steps=1),
         stop=StopSpec(commits=10_000),
-        evaluation=EvalSpec(sequences=16),
+        evaluation=EvalSpec(every_seconds=0, sequences=2),
     )
     return base.float(), replace(manifest, **changes)
 

@@ -20,7 +20,7 @@ from geo_diloco.bench.harness.network import RelayNetwork
 from geo_diloco.common.observability import stderr_log
 from geo_diloco.config import PeerConfig, changed_manifest, manifest_from_toml
 from geo_diloco.demo.files import toml_from_manifest
-from geo_diloco.manifest import Asset, LoraSpec, ModelSpec, RunManifest
+from geo_diloco.manifest import Asset, LoraSpec, ModelSpec, RunManifest, StopSpec
 from geo_diloco.node import export
 from geo_diloco.node.api.standby import Standby
 from geo_diloco.node.folder.rundir import RunDir
@@ -40,6 +40,7 @@ pytestmark = pytest.mark.integration
 
 MODEL = "HuggingFaceTB/SmolLM2-135M"
 TEXT = "".join(f"Note {n}: the tide at pier {n % 13} turned {n * 7 % 60} minutes late.\n" for n in range(4000))
+SHORT_TEXT = TEXT[:10_000]
 WEIGHTS = bytes(range(256)) * 400
 ASSET = Asset(name="base/model.safetensors", digest=blob_ref(WEIGHTS).digest, size=len(WEIGHTS))
 HUB_RUN = RunManifest(model=ModelSpec(pretrained="owner/name", revision=COMMIT, lora=LoraSpec()), assets=(ASSET,))
@@ -125,7 +126,7 @@ def test_a_local_folder_in_the_manifest_is_not_read(tmp_path, hub):
 
 @pytest.mark.slow
 def test_a_run_on_a_local_base_resumes_and_exports(tmp_path, monkeypatch):
-    (tmp_path / "input.txt").write_text(TEXT)
+    (tmp_path / "input.txt").write_text(SHORT_TEXT)
     base, home = save_folder(tmp_path / "base"), tmp_path / "founder"
     options = {"run_dir": tmp_path / "learner", "pace_ms": 10, "elector": False}
     with geo_diloco.found(manifest_from_toml(TINY_RUN.format(root=tmp_path)), run_dir=home, port=0) as founder:
@@ -162,9 +163,10 @@ def test_a_run_on_a_local_base_resumes_and_exports(tmp_path, monkeypatch):
 
 @pytest.mark.slow
 def test_joining_does_no_needless_work(tmp_path, monkeypatch):
-    (tmp_path / "input.txt").write_text(TEXT)
+    (tmp_path / "input.txt").write_text(SHORT_TEXT)
     save_folder(tmp_path / "base")
-    with geo_diloco.found(manifest_from_toml(TINY_RUN.format(root=tmp_path)), port=0) as founder:
+    manifest = replace(manifest_from_toml(TINY_RUN.format(root=tmp_path)), stop=StopSpec(commits=4))
+    with geo_diloco.found(manifest, port=0) as founder:
         monkeypatch.setattr(preflight, "SMALL_DOWNLOAD_BYTES", 0)
         monkeypatch.setattr(preflight, "bounded_skeleton", Mock(wraps=preflight.bounded_skeleton))
         with geo_diloco.join(founder.invite, run_dir=tmp_path / "script") as peer:

@@ -13,6 +13,7 @@ from geo_diloco import tape
 from geo_diloco.config import load_manifest, manifest_from_bytes
 from geo_diloco.demo.files import toml_from_manifest
 from geo_diloco.protocol.shares.table import LeaseTable
+from geo_diloco.training.data.tokens import _open_source
 from tests.support.elected_run import ElectedRun
 from tests.support.tiers import weekly
 
@@ -39,7 +40,17 @@ class RecordedRun(ElectedRun):
         )
         (root / "run.toml").write_text(toml_from_manifest(manifest), "utf-8")
 
+    def list_epoch(self) -> None:
+        """Read the owner's file. The first learner would otherwise download every chunk to make this list."""
+        manifest = manifest_from_bytes((self.root / "founder" / "manifest.json").read_bytes())
+        spec = replace(manifest.data, source=str(self.root / "corpus.txt"))
+        with closing(_open_source(spec, heldout_sequences=manifest.evaluation.sequences)) as source:
+            rows = (row for share in range(spec.leased_shares) for row, _ in source.sequences(share, 0, 0))
+            (self.root / "epoch").write_bytes(b"".join(bytes(row.tolist()) for row in rows))
+
     def start_learner(self, number: int, *more: str) -> None:
+        if not (self.root / "epoch").exists():
+            self.list_epoch()
         pace_ms = 15 * (1 + number % 3)
         arguments = [self._ready["invite"], self.learner_dir(number), self.root / f"{number}.rows", str(pace_ms)]
         self.learners[number] = self.peers.start(

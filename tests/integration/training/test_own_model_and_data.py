@@ -14,6 +14,7 @@ from geo_diloco.demo.files import toml_from_manifest
 from tests.support.chats import WORDS, numbered_chats, published_template, save_chat_model, write_chats
 from tests.support.forks import PYTHON
 from tests.support.peers import Peers
+from tests.support.without_dht import without_dht as without_dht
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 

@@ -71,7 +71,7 @@ def contributed(machine: Machine) -> tuple[int, int]:
 def test_pause_resume_and_leave(machine: Machine) -> None:
     invite = Path("founder/invite.txt").read_text().strip()
     flags = ("--run-dir", "my peer", "--pace", "30", "--leave-within", "5m")
-    learner = machine.launch("learner", "geo-diloco", "join", invite, *flags)
+    learner = machine.start("learner", "join", invite, *flags)
     machine.wait_merged(0)
     assert machine.command("pause")["state"] == "paused"
     paused = machine.command("pause", "my peer")

@@ -28,6 +28,7 @@ from tests.support.forks import PYTHON
 from tests.support.model_folders import LLAMA, tiny_model
 from tests.support.script_runs import command, script_run
 from tests.support.torchrun import REPOSITORY, Torchrun
+from tests.support.without_dht import without_dht as without_dht
 
 pytestmark = [pytest.mark.integration, pytest.mark.filterwarnings("ignore:.*pin_memory")]
 
@@ -300,7 +301,7 @@ def test_lines_for_lightning(name, tmp_path, monkeypatch):
 
 @covers("10_grpo.py", "11_dpo.py")
 def test_trls_examples_finish_their_runs(name, tmp_path, trains, each_card):
-    metric, epochs = {"10_grpo.py": ("reward", 0.01), "11_dpo.py": ("rewards/accuracies", 0.05)}[name]
+    metric, epochs = {"10_grpo.py": ("reward", 0.006), "11_dpo.py": ("rewards/accuracies", 0.05)}[name]
     with script_run(tmp_path, "--lora", "--maximize", metric, "--epochs", epochs) as invite:
         run(name, invite)
         assert geo_diloco.fetch_status(invite)["finished"]

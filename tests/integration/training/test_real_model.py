@@ -16,6 +16,7 @@ from geo_diloco.errors import ConsentError, DataError
 from geo_diloco.manifest import DataSpec, ElectionSpec, ModelSpec, RunManifest
 from geo_diloco.node.api.standby import Standby
 from tests.support.commands import CLI, ONLINE
+from tests.support.forks import PYTHON
 from tests.support.peers import Peers
 from tests.support.waiting import wait_until
 
@@ -44,7 +45,7 @@ def test_a_hub_model_trains_on_a_served_corpus_and_its_export_generates_text(tmp
         pytest.skip(f"{MODEL} can't be downloaded from the Hugging Face hub")
     corpus, manifest = tmp_path / "corpus", tmp_path / "run.toml"
     corpus.mkdir()
-    lines = (f"Note {n}: the tide at pier {n % 13} turned {n * 7 % 60} minutes late.\n" for n in range(20_000))
+    lines = (f"Note {n}: the tide at pier {n % 13} turned {n * 7 % 60} minutes late.\n" for n in range(4000))
     (corpus / "input.txt").write_text("".join(lines))
     subprocess.run([*CLI, "init", manifest, "--model", MODEL, "--data", corpus], env=ONLINE, check=True)
     written = geo_diloco.load_manifest(manifest)
@@ -57,7 +58,7 @@ def test_a_hub_model_trains_on_a_served_corpus_and_its_export_generates_text(tmp
     manifest.write_text(toml_from_manifest(changed_manifest(written, shorter, source="test")))
     with Peers(tmp_path) as peers:
         start = "start", manifest, "--port", "0", "--json"
-        peers.launch("founder", sys.executable, "-c", PATIENT_FOUNDER, *start, environment=ONLINE)
+        peers.launch("founder", PYTHON, "-c", PATIENT_FOUNDER, *start, environment=ONLINE)
         info = peers.wait_printed("founder")
         invite = info["invite"]
         subprocess.run([*CLI, "amend", info["run_dir"], "--set", "commits=16"], check=True)

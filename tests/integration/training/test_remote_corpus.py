@@ -12,6 +12,7 @@ import geo_diloco
 from geo_diloco.errors import ConsentError
 from tests.support.corpora import jsonl, parquet, write
 from tests.support.corpus_servers import file_server
+from tests.support.without_dht import without_dht as without_dht
 
 pytestmark = pytest.mark.integration
 

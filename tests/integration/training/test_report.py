@@ -24,6 +24,7 @@ from tests.support.waiting import LIMIT_S
 pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("direct_peers")]
 
 TRAINING = numbered_chats(120, words=3)
+FEW = TRAINING[:40]
 UNSEEN = [turns(f"secret {number}", "the tide") for number in range(6)]
 QUESTIONS = ["the tide", "what is <b>this</b>?"]
 
@@ -42,8 +43,8 @@ def base_folder():
     return prepared("report-base", lambda folder: save_chat_model(folder, published_template("smollm2"), **varied))
 
 
-def init(folder, *flags, test_rows=UNSEEN):
-    data = write_chats(folder / "data" / "chats.jsonl", TRAINING)
+def init(folder, *flags, training_rows=TRAINING, test_rows=UNSEEN):
+    data = write_chats(folder / "data" / "chats.jsonl", training_rows)
     test = write_chats(folder / "elsewhere" / "mine.jsonl", test_rows)
     task = ["--model", base_folder(), "--data", data, "--test-data", test, "--device", "cpu", "--private"]
     command("init", folder / "run.toml", *task, "--epochs", 1, "--learning-rate", 0.02, *flags)
@@ -153,8 +154,8 @@ def test_a_scaled_adapter_goes_that_part_of_the_way_from_the_base(run, tmp_path)
 
 def test_runs_have_distinct_names_and_are_compared_only_on_the_same_rows(run, tmp_path):
     register_folder(run)
-    fine_tune(tmp_path / "full")
-    fine_tune(tmp_path / "other", "--lora-rank", 4, test_rows=UNSEEN[:3])
+    fine_tune(tmp_path / "full", training_rows=FEW)
+    fine_tune(tmp_path / "other", "--lora-rank", 4, training_rows=FEW, test_rows=UNSEEN[:3])
     first, full, other = sorted(json.loads(command("runs", "--json")), key=lambda each: each["name"])
     assert [each["name"][-5:] for each in (first, full, other)] == ["-run1", "-run2", "-run3"]
     assert first["heldout_rows"] == full["heldout_rows"] != other["heldout_rows"]
@@ -168,7 +169,7 @@ def test_a_slow_founder_leaves_the_answers_to_a_learner(tmp_path, monkeypatch):
     monkeypatch.setattr(evaluation_model.EvaluationModel, "loss", take_an_hour)
     monkeypatch.setattr(evaluation, "is_slow_on_cpu", lambda *_: True)
     monkeypatch.setattr("geo_diloco.node.handlers.answers.AnswerKeeper.sample", None)
-    with ThreadPoolExecutor(1) as pool, init(tmp_path, "--lora") as founder:
+    with ThreadPoolExecutor(1) as pool, init(tmp_path, "--lora", training_rows=FEW) as founder:
 
         def learn():
             with join(founder, tmp_path) as peer:

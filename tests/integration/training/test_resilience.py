@@ -50,6 +50,7 @@ def check_tokens(folder: Path, learner: Learner) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("direct_peers")
 def test_leaving_hands_in_everything_once_and_nan_loses_only_unmerged_work(invite: str, tmp_path: Path) -> None:
     folder = tmp_path / "learner"
     with geo_diloco.join(invite, run_dir=folder, pace_ms=10) as peer:
@@ -70,6 +71,7 @@ def test_leaving_hands_in_everything_once_and_nan_loses_only_unmerged_work(invit
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("direct_peers")
 def test_a_paused_learner_follows_the_run(invite: str, tmp_path: Path) -> None:
     with (
         geo_diloco.join(invite, run_dir=tmp_path / "steady", pace_ms=10) as steady_peer,
@@ -96,6 +98,7 @@ def test_a_paused_learner_follows_the_run(invite: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("direct_peers")
 def test_failing_checkpoints_are_reported_once(invite: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def no_space(path: Path) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
@@ -111,6 +114,7 @@ def test_failing_checkpoints_are_reported_once(invite: str, tmp_path: Path, monk
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("direct_peers")
 def test_a_checkpoint_is_written_with_a_warning_if_contributions_cannot_be_synced(invite, tmp_path, monkeypatch):
     def fail(store, digests):
         raise BlobError("Input/output error")
@@ -168,6 +172,7 @@ def test_a_newcomer_trains_if_the_syncer_dies_after_the_download(run: Run, monke
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("direct_peers")
 def test_work_that_a_stalled_link_held_back_is_merged_once_after_a_restart(
     invite: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -127,21 +127,18 @@ def test_a_learner_that_is_alone_may_correct_its_script_until_work_is_merged(tmp
         assert "silu" in refusal(tmp_path, invite, script(tmp_path))
 
 
-@pytest.mark.parametrize(
-    ("change", "warning"),
-    [
-        (lambda trainer: trainer.train_dataset.reverse(), "or their order, differ"),
-        (lambda trainer: trainer.train_dataset.pop(), "has 31 rows, and the first learner's 32"),
-        (lambda trainer: setattr(trainer.args, "num_train_epochs", 3), "96 samples, and the first learner's 64"),
-    ],
-    ids=["order", "rows", "length"],
-)
-def test_other_rows_or_another_length_get_a_warning(tmp_path, change, warning):
+def test_other_rows_or_another_length_get_a_warning(tmp_path):
+    changes = {
+        "or their order, differ": lambda trainer: trainer.train_dataset.reverse(),
+        "has 31 rows, and the first learner's 32": lambda trainer: trainer.train_dataset.pop(),
+        "96 samples, and the first learner's 64": lambda trainer: setattr(trainer.args, "num_train_epochs", 3),
+    }
     with script_run(tmp_path, *LABELS) as invite:
         assert "first learner" not in train_in(invite, stopping_after(2, script(tmp_path)), run_dir=tmp_path / "first")
-        second = script(tmp_path)
-        change(second)
-        assert warning in train_in(invite, second, run_dir=tmp_path / "second")
+        for number, (warning, change) in enumerate(changes.items(), 1):
+            later = script(tmp_path) if number == len(changes) else stopping_after(1, script(tmp_path))
+            change(later)
+            assert warning in train_in(invite, later, run_dir=tmp_path / f"later-{number}")
 
 
 def test_an_interrupted_cell_runs_again(tmp_path):
