@@ -38,7 +38,8 @@ class EventQueue:
 
     def between(self, bounds: tuple[int, int]) -> int:
         """Draw a random integer within the inclusive bounds."""
-        return self.random.randint(*bounds)
+        least, most = bounds
+        return least + self.random.randrange(most - least + 1)  # the same draws as `randint`, in less time
 
     def run(self, until_ms: int, done: Callable[[], bool] = lambda: False) -> None:
         """Run the actions due up to and including `until_ms`, stopping early if `done()` is true.

@@ -59,13 +59,13 @@ class SimProcess(ABC):
         if self.is_frozen:
             self._backlog.append(event)
             return
-        effects = self.core.handle(event, self.local_time())
+        now = self.local_time()
+        effects = self.core.handle(event, now)
         self.record(event, effects)
         for effect in effects:
             if self.is_alive and not isinstance(effect, Note):
                 self.perform(effect)
         self._schedule_tick()
-        now = self.local_time()
         if self.is_alive and self._tuner.is_due(now) and (proposal := self._tuner.review(now)) is not None:
             self.handle(proposal)
 

@@ -10,7 +10,7 @@ import json
 import time
 from collections.abc import Iterator
 from concurrent.futures import ProcessPoolExecutor
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from pprint import pformat
 from typing import Annotated, Any
 
@@ -119,8 +119,9 @@ def _run(options: _RunOptions, seed: int) -> _Result:
 
     def go() -> Outcome:
         if options.scenario is not None:
-            return play(scenarios()[options.scenario], seed=seed)
-        return Run(drawn_plan(seed, seconds=options.seconds, num_hosts=options.hosts)).go()
+            return play(scenarios()[options.scenario], seed=seed, hashes_effects=True)
+        plan = drawn_plan(seed, seconds=options.seconds, num_hosts=options.hosts)
+        return Run(replace(plan, hashes_effects=True)).go()
 
     try:
         outcome = go()

@@ -53,6 +53,8 @@ class FaultInjector:
 
         A fault without a delay takes effect before any other host receives the ballot or entry.
         """
+        if not self._waiting:
+            return
         clock = self._world.clock
         for fault in [each for each in self._waiting if each.trigger == kind and each.at_ms <= clock.now]:
             self._waiting.remove(fault)

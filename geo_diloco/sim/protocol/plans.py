@@ -181,10 +181,9 @@ class Plan:
     cancels_uploads: bool = False
     """Whether `ForgetBlob` cancels an upload, so that the core gets no result for it."""
     is_checked: bool = True
-    """Whether to track each step's work and hash the effects.
-
-    The checkers need both, which together take a third of the simulation's running time.
-    """
+    """Whether to track each step's work, which the checkers need."""
+    hashes_effects: bool = False
+    """Whether to compute `Outcome.effects_digest`, which slows the simulation."""
     has_hostile_peers: bool = False
     """Whether hostile peers (`byzantine.py`) send to every host for the whole run."""
 

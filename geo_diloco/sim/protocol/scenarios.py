@@ -56,10 +56,10 @@ def scenarios() -> dict[str, Scenario]:
     return {name: _scenario(name, data) for name, data in tomllib.loads(text).items()}
 
 
-def play(scenario: Scenario, *, seed: int) -> Outcome:
+def play(scenario: Scenario, *, seed: int, hashes_effects: bool = False) -> Outcome:
     """Run a scenario, and raise `Violation` if an invariant breaks or the outcome is out of bounds."""
     assert scenario.plan is not None and scenario.expected is not None
-    run = Run(replace(scenario.plan, seed=seed))
+    run = Run(replace(scenario.plan, seed=seed, hashes_effects=hashes_effects))
     outcome = run.go()
     problem = _unmet_expectation(outcome, scenario.expected)
     if problem is not None:

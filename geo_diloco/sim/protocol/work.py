@@ -9,13 +9,13 @@ protocol records.
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 PPM = 1_000_000
 TOLERANCE = 1e-9
 
 
-@dataclass(frozen=True, slots=True, order=True)
-class StepKey:
+class StepKey(NamedTuple):
     """Identifies an inner step. The boot id is included because a step number lost in a crash may be reused."""
 
     peer: str

@@ -210,7 +210,7 @@ class World:
         if self.num_events % self.events_per_check == 0:
             process.core.check_invariants()
         self.num_events += 1
-        if effects and self.plan.is_checked:
+        if effects and self.plan.hashes_effects:
             self._effects.update(f"{self.clock.now} {process.host.index} {effects!r}\n".encode())
         for effect in effects:
             if isinstance(effect, Note):
@@ -271,5 +271,5 @@ class World:
             watch.ended(process)
 
     def effects_digest(self) -> str:
-        """Return a digest of all effects so far, including their order and times."""
-        return self._effects.hexdigest()
+        """Return a digest of all effects so far, including their order and times, or "" if they are not hashed."""
+        return self._effects.hexdigest() if self.plan.hashes_effects else ""

@@ -2,11 +2,7 @@
 
 from __future__ import annotations
 
-import os
 import re
-import subprocess
-import sys
-from pathlib import Path
 from statistics import median
 
 import pytest
@@ -15,8 +11,10 @@ from geo_diloco.protocol.election.elector import CONFIRM_DEATH_MS
 from geo_diloco.protocol.events import SyncerGone
 from geo_diloco.sim.protocol.plans import FOUNDER, FaultKind, HostPlan, Odds
 from geo_diloco.sim.protocol.run import Run, simulate
+from tests.support.hash_seeds import printed_under_another_hash_seed
 from tests.support.protocol.election_mutants import MUTANTS, Mutant, found_by
 from tests.support.protocol.election_plans import THREE, VOTER, election_plan, fault, plan_of, storm_plan
+from tests.support.protocol.plans import digest_of
 from tests.support.tiers import weekly
 
 Hosts = tuple[HostPlan, ...]
@@ -72,13 +70,10 @@ def test_a_silent_elector_is_replaced() -> None:
 
 
 @pytest.mark.slow
-def test_a_storm_does_not_depend_on_the_hash_seed(repository: Path) -> None:
-    code = f"from {__name__} import simulate, storm_plan; print(simulate(storm_plan(3)).effects_digest)"
-    first, second = (
-        subprocess.check_output([sys.executable, "-c", code], cwd=repository, env=os.environ | {"PYTHONHASHSEED": seed})
-        for seed in "12"
-    )
-    assert first == second and len(first.strip()) == 64
+def test_a_storm_does_not_depend_on_the_hash_seed() -> None:
+    code = f"from {__name__} import digest_of, storm_plan; print(digest_of(storm_plan(3)))"
+    digest = digest_of(storm_plan(3))
+    assert printed_under_another_hash_seed(code) == digest and len(digest) == 64
 
 
 for_seeds = pytest.mark.parametrize("num_seeds", [3, *weekly(10)])

@@ -360,17 +360,25 @@ REFORMED: list[tuple[Mutation, str]] = [
     (rewinds_the_ledger_but_not_the_state, "does not apply|different Theta|not durable|does not match the|went from"),
     (forgets_that_its_work_was_abandoned, "merged|trained"),
 ]
-LIKELY_SEEDS = {
-    never_expires_late_work: 8,
-    carries_work_submitted_before_a_restart: 8,
-    saves_accounts_without_the_unencoded_sample: 7,
-    forgets_the_merges_of_earlier_terms: 3,
+LIKELY_PLANS = {
+    never_expires_late_work: faulty_plan(8),
+    carries_work_submitted_before_a_restart: faulty_plan(8),
+    omits_tokens_dropped_by_adoption: faulty_plan(2),
+    saves_accounts_without_the_unencoded_sample: faulty_plan(7),
+    applies_updates_out_of_order: faulty_plan(1),
+    keeps_an_upload_slot_for_a_dead_upload: faulty_plan(2),
+    asks_no_reconnected_learner_for_work: faulty_plan(2),
+    waits_for_disconnected_learners: lost_learner_plan(),
+    forgets_the_merges_of_earlier_terms: drawn_plan(3),
+    prunes_updates_that_no_snapshot_covers: drawn_plan(0),
+    prunes_updates_within_the_staleness_limit: drawn_plan(0),
 }
-"""Few seeds show these faults. Any change to the core shifts timings, so the other seeds are tried afterwards."""
+"""Few plans show these faults. Any change to the core shifts timings, so the other plans are tried afterwards."""
 
 
-def seeds_for(mutate, count):
-    return sorted(range(count), key=lambda seed: seed != LIKELY_SEEDS.get(mutate))
+def simulate_likeliest_first(mutate, plans):
+    for plan in sorted(plans, key=lambda plan: plan != LIKELY_PLANS.get(mutate)):
+        simulate(plan)
 
 
 def for_each(mutations: list[tuple[Mutation, str]]) -> pytest.MarkDecorator:
@@ -400,9 +408,7 @@ def test_a_core_that_breaks_a_rule_with_one_syncer_is_caught(
 ) -> None:
     mutate(monkeypatch)
     with raises_violation(pattern):
-        simulate(lost_learner_plan())
-        for seed in seeds_for(mutate, 20):
-            simulate(faulty_plan(seed))
+        simulate_likeliest_first(mutate, [*map(faulty_plan, range(20)), lost_learner_plan()])
 
 
 @pytest.mark.slow
@@ -410,9 +416,7 @@ def test_a_core_that_breaks_a_rule_with_one_syncer_is_caught(
 def test_a_core_that_mishandles_failover_is_caught(mutate: Mutation, pattern: str, monkeypatch: Patch) -> None:
     mutate(monkeypatch)
     with raises_violation(pattern):
-        for seed in seeds_for(mutate, 24):
-            simulate(failover_plan(seed))
-            simulate(drawn_plan(seed))
+        simulate_likeliest_first(mutate, [make(seed) for seed in range(24) for make in (failover_plan, drawn_plan)])
 
 
 @pytest.mark.slow

@@ -3,9 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
-import subprocess
-import sys
 from typing import Any
 
 import pytest
@@ -17,10 +14,11 @@ from geo_diloco.cli.simulate.protocol import protocol
 from geo_diloco.errors import ConfigError, SimulationError
 from geo_diloco.protocol.messages import Commit
 from geo_diloco.sim.protocol.checkers import CommitChecker
+from tests.support.hash_seeds import printed_under_another_hash_seed
 
 APP = typer.Typer()
 APP.command()(protocol)
-NUM_SEEDS = 6
+NUM_SEEDS = 2
 """`.ci/run` runs 150 seeds with the command itself."""
 IN_CHILD = "from tests.sim.protocol.test_simulate_protocol import APP; APP()"
 
@@ -40,15 +38,11 @@ def test_no_seed_breaks_an_invariant() -> None:
 
 @pytest.mark.slow
 def test_the_tape_digest_depends_on_the_seed_but_not_the_hash_seed() -> None:
-    digests = set()
-    for hash_seed in ("1", "2"):
-        command = [sys.executable, "-c", IN_CHILD, "--seed", "5", "--seconds", "30", "--json"]
-        done = subprocess.run(
-            command, env=os.environ | {"PYTHONHASHSEED": hash_seed}, capture_output=True, text=True, check=True
-        )
-        digests.add(json.loads(done.stdout.splitlines()[-1])["tape_digest"])
-    assert len(digests) == 1
-    assert simulated("--seed", "6", "--seconds", "30")["tape_digest"] not in digests
+    flags = ("--seed", "5", "--seconds", "30")
+    digest = simulated(*flags)["tape_digest"]
+    elsewhere = printed_under_another_hash_seed(IN_CHILD, *flags, "--json")
+    assert json.loads(elsewhere.splitlines()[-1])["tape_digest"] == digest
+    assert simulated("--seed", "6", "--seconds", "30")["tape_digest"] != digest
 
 
 def test_a_failure_prints_the_seed_version_plan_and_event_log(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -11,9 +11,14 @@ from dataclasses import replace
 
 from geo_diloco.manifest import ElectionSpec, StopSpec, SyncSpec
 from geo_diloco.sim.protocol.plans import FOUNDER, PERMANENT_MS, FaultKind, HostPlan, Odds, Plan, PlannedFault, learners
+from geo_diloco.sim.protocol.run import simulate
 
 FOUNDER_ALONE = ElectionSpec(electors=1, lease_seconds=3.0)
 KINDS: tuple[FaultKind, ...] = ("crash", "crash", "freeze", "cut", "leave")
+
+
+def digest_of(plan: Plan) -> str:
+    return simulate(replace(plan, hashes_effects=True)).effects_digest
 
 
 def hosts(*step_ms: int, num_followers: int = 1) -> tuple[HostPlan, ...]:
