@@ -12,7 +12,6 @@ from unittest.mock import Mock
 
 import pytest
 import torch
-from torch._subclasses.fake_tensor import FakeTensorMode
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
@@ -36,6 +35,7 @@ from geo_diloco.training.models.pretrained import prepare_model
 from geo_diloco.training.planning.recipe import choose_settings
 from tests.support.devices import ACCELERATOR, on_device
 from tests.support.families import REAL_SIZES
+from tests.support.training.shapes_only import ShapesOnly
 
 GPU, GB = torch.device("cuda", 0), 10**9
 CONTEXT_BYTES = 500_000_000
@@ -252,7 +252,8 @@ class LiveBytes(TorchDispatchMode):
         self._add(tensors)
 
     def __torch_dispatch__(self, func, types, args=(), kwargs=None):
-        self._add(tree_leaves(result := func(*args, **kwargs or {})))
+        result = func(*args, **kwargs or {})
+        self._add([result] if isinstance(result, torch.Tensor) else tree_leaves(result))
         return result
 
     def _add(self, values):
@@ -289,11 +290,11 @@ def fake_streams(monkeypatch):
 
 
 def fake_peak(manifest, work):
-    """Run two micro-batches and the optimizer's state through the real loop code, on fake tensors."""
+    """Run two micro-batches and the optimizer's state through the real loop code, without computing."""
     model = build_skeleton(manifest.model)
     head, placement = model.get_output_embeddings(), Placement(dtype=torch.bfloat16, quantize=work.quantized)
     loss._rules[model] = {(True, (("use_cache", False),)): loss._OutputRule(1.0, None, 0.0)}  # the probe needs values
-    with FakeTensorMode(allow_non_fake_inputs=True):
+    with ShapesOnly():
         fakes = {each: torch.nn.Parameter(torch.empty(each.shape), each.requires_grad) for each in model.parameters()}
         for prefix, module in model.named_modules():
             module._buffers.update({name: torch.empty(each.shape) for name, each in module._buffers.items()})
@@ -316,6 +317,7 @@ def fake_peak(manifest, work):
 
 
 @pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:The given buffer is not writable")
 @pytest.mark.parametrize(
     ("name", "lora", "gigabytes", "quantized"),
     [
@@ -335,7 +337,7 @@ def test_real_sizes_fit_ordinary_cards_without_flags(card, fake_streams, monkeyp
     card.free = gigabytes * GB - CONTEXT_BYTES
     plan = fit_learner(manifest, layout, PeerConfig())
     monkeypatch.setattr(loss, "CPU_LOGITS_MAX", loss.DEVICE_LOGITS_MAX)
-    for family in ("llama", "qwen3"):  # transformers builds a mask for fake tensors, but not for real ones
+    for family in ("llama", "qwen3"):  # transformers needs values to see that it can do without a mask
         monkeypatch.setattr(f"transformers.models.{family}.modeling_{family}.create_causal_mask", lambda **_: None)
     peak = fake_peak(manifest, plan.work)
     print(f"{name} on {gigabytes} GB: {plan}; counted {peak / GB:.2f} GB")
