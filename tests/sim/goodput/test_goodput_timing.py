@@ -155,7 +155,7 @@ def test_the_representatives_keep_the_pace_of_the_fleet(fast: int, slow: int) ->
     assert len(timing.joins) == fast + slow
 
 
-def test_an_expensive_fleet_is_simulated_with_one_seed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_expensive_fleet_is_simulated_reproducibly_with_one_seed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("geo_diloco.sim.goodput.timing.COST_MAX", 1500)
     assert time_rounds(EQUAL) == timed(EQUAL)
 
@@ -191,8 +191,7 @@ def test_an_unreachable_quorum_gives_no_rounds() -> None:
 
 
 @pytest.mark.slow
-def test_the_same_fleet_and_seeds_give_the_same_timing() -> None:
-    assert time_rounds(EQUAL, seeds=(0,)) == timed(EQUAL)
+def test_another_seed_gives_another_timing() -> None:
     assert time_rounds(EQUAL, seeds=(1,)) != timed(EQUAL)
 
 
@@ -234,6 +233,7 @@ class SyncerRecorder(Watch):
             self.commits.append(signed.entry)
 
 
+@cache
 def run_of(fleet: Fleet, *, seconds: int) -> tuple[SyncerRecorder, Boot]:
     world = World(plan_from_fleet(fleet, fleet.machines, quorum=fleet.quorum, seed=1), RecordingCore)
     taping = SyncerRecorder()

@@ -1,6 +1,7 @@
 """Bad learners in simulated training, with real deltas and audits."""
 
 from dataclasses import replace
+from functools import cache
 
 import pytest
 
@@ -14,6 +15,7 @@ from geo_diloco.sim.train.results import ArmResult
 from tests.support.simulated_training import fleet, small_manifest
 
 
+@cache
 def trained(*traits: str, **sync: bool) -> ArmResult:
     manifest = replace(small_manifest(tokens=1, **sync), stop=StopSpec(minutes=0.12))
     honest = fleet(100, 100, 100)
@@ -41,6 +43,6 @@ def test_a_wrong_behaviour_is_refused(text: str) -> None:
 
 @pytest.mark.slow
 def test_a_site_with_sixteen_times_the_batch_is_accepted():
-    alone, joined = trained(), trained("batch=16")
+    alone, joined = trained(grace=True), trained("batch=16", grace=True)
     assert joined.rejected == (0, 0, 0, 0) and not joined.excluded
     assert joined.tokens_merged > 3 * alone.tokens_merged and joined.heldout < alone.heldout

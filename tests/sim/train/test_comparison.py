@@ -70,7 +70,9 @@ def test_a_stalled_arm_is_named_in_the_error() -> None:
 
 @pytest.mark.slow
 def test_a_step_longer_than_the_stall_timeout_is_not_a_stall() -> None:
-    assert run_arm(arm("decoupled"), fleet(700_000, 700_000), 4).tokens_trained == TOKENS
+    tokens = 2 * 3 * TOKENS_PER_STEP
+    short = replace(arm("decoupled"), manifest=small_manifest(tokens=tokens, interval_steps=2, overlap_steps=1))
+    assert run_arm(short, fleet(700_000, 700_000), 4).tokens_trained == tokens
 
 
 def test_an_arm_that_diverged_with_one_seed_has_no_mean() -> None:

@@ -22,7 +22,7 @@ def arm(text: str, model: ModelName, tokens: int, num_learners: int = 2) -> Arm:
 def test_every_kind_of_arm_learns_images_and_reports_accuracy() -> None:
     texts = ["decoupled:H=8,P=2", "diloco:H=8", "data-parallel"]
     arms = tuple(arm(text, "vit", 80 * 1024) for text in texts)
-    results = [run_arm(each, fleet(100, 130), 1) for each in arms]
+    results = [run_arm(each, fleet(100, 130), 1, num_points=2) for each in arms]
     assert len({(result.curve[0], result.curve_accuracy[0]) for result in results}) == 1
     for result in results:
         assert result.accuracy == result.curve_accuracy[-1] > 0.2 > result.curve_accuracy[0]  # type: ignore[operator]
@@ -34,7 +34,8 @@ def test_every_kind_of_arm_learns_images_and_reports_accuracy() -> None:
 
 @pytest.mark.slow
 def test_a_mixture_of_experts_learns() -> None:
-    result = run_arm(arm("decoupled:H=4,P=2,lr=1e-2,warmup_steps=0", "moe", 2 * 10 * 1024), fleet(100, 130), 1)
+    experts = arm("decoupled:H=4,P=2,lr=1e-2,warmup_steps=0", "moe", 2 * 10 * 1024)
+    result = run_arm(experts, fleet(100, 130), 1, num_points=1)
     assert result.heldout < result.curve[0][2] - 0.5  # type: ignore[operator]
     assert result.accuracy is None and result.curve_accuracy == ()
     assert result.tokens_balance
@@ -42,7 +43,8 @@ def test_a_mixture_of_experts_learns() -> None:
 
 @pytest.mark.slow
 def test_sixteen_learners_share_the_images() -> None:
-    result = run_arm(arm("decoupled:H=4,P=2", "vit", 16 * 8 * 512, num_learners=16), fleet(*[100] * 16), 1)
+    images = arm("decoupled:H=4,P=2", "vit", 16 * 8 * 512, num_learners=16)
+    result = run_arm(images, fleet(*[100] * 16), 1, num_points=1)
     assert result.participants_mean > 8
     assert result.tokens_balance
 

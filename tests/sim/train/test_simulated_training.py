@@ -3,9 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
-import subprocess
-import sys
 from dataclasses import replace
 from functools import cache
 from itertools import pairwise
@@ -29,6 +26,7 @@ from geo_diloco.training.data.tokens import heldout_batches
 from geo_diloco.training.evaluation.heldout import heldout_loss
 from geo_diloco.training.experiments.baselines import synchronous_diloco
 from geo_diloco.training.models.builder import build_model
+from tests.support.hash_seeds import printed_under_another_hash_seed
 from tests.support.simulated_training import TOKENS_PER_STEP, fleet, lockstep_manifest, small_manifest, transformer
 
 SPEEDS_MS = (70, 100, 130, 90)
@@ -152,10 +150,7 @@ def faulty_run(seed: int) -> tuple[str, list[list[float | None]]]:
 
 def faulty_run_under_another_hash_seed() -> tuple[str, list[list[float | None]]]:
     code = f"import json; from {__name__} import faulty_run; print(json.dumps(faulty_run(1)))"
-    hash_seed = "1" if os.environ.get("PYTHONHASHSEED") != "1" else "2"  # ours is random unless set
-    environment = os.environ | {"PYTHONHASHSEED": hash_seed, "PYTHONPATH": os.pathsep.join(sys.path)}
-    ran = subprocess.run([sys.executable, "-c", code], env=environment, capture_output=True, text=True, check=True)
-    digest, curve = json.loads(ran.stdout)
+    digest, curve = json.loads(printed_under_another_hash_seed(code))
     return digest, curve
 
 
@@ -317,7 +312,8 @@ def test_distant_learners_join_most_rounds_beside_one_on_the_syncers_machine() -
 
     def participants(overlap_steps: int) -> float:
         sync = {"interval_steps": 24, "overlap_steps": overlap_steps, "grace_gamma": default.grace_gamma}
-        outcome = Simulation(small_manifest(tokens=4 * 120 * TOKENS_PER_STEP, **sync), machines, 0).run()
+        manifest = small_manifest(tokens=4 * 120 * TOKENS_PER_STEP, **sync)
+        outcome = Simulation(manifest, machines, 0, num_points=1).run()
         return mean(len(commit.participants) for commit in commits_of(outcome))
 
     assert participants(2) < 3.0

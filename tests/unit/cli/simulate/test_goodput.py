@@ -99,6 +99,14 @@ def test_calibration_prints_fitted_beside_shipped(
     assert "3.5" in text and "66" in text and "square difference 1.00 points" in text
 
 
+@pytest.fixture
+def one_seed(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Simulate the rounds of each fleet and shift once."""
+    timed = cache(partial(time_rounds, seeds=(0,)))
+    monkeypatch.setattr("geo_diloco.cli.simulate.goodput_fleet.time_rounds", timed)
+    monkeypatch.setattr("geo_diloco.sim.goodput.timing.time_rounds", timed)
+
+
 FLEET = """
 model = { parameters = 1e6, tokens_per_step = 1024 }
 sync = { interval_steps = 8, fragments = 2 }
@@ -110,11 +118,10 @@ volunteer = [{ name = "late", step_s = 1.0, up_mbit = 50.0, down_mbit = 100.0, f
 """
 
 
-@pytest.mark.slow
+@pytest.mark.usefixtures("one_seed")
 def test_a_fleet_is_predicted_with_and_without_volunteers(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
-    monkeypatch.setattr("geo_diloco.cli.simulate.goodput_fleet.time_rounds", cache(partial(time_rounds, seeds=(0,))))
     (tmp_path / "fleet.toml").write_text(FLEET, encoding="utf-8")
     asked = ("--fleet", str(tmp_path / "fleet.toml"), "--days", "0.2", "--seeds", "1")
     said = parsed(monkeypatch, capsys, *asked)
@@ -313,11 +320,10 @@ def test_a_plan_can_be_written_to_a_special_file(monkeypatch: pytest.MonkeyPatch
     assert link.is_symlink() and load_fault_plan(behind, num_learners=2).faults
 
 
-@pytest.mark.slow
+@pytest.mark.usefixtures("one_seed")
 def test_different_machines_with_the_same_name_get_separate_rows(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
-    monkeypatch.setattr("geo_diloco.cli.simulate.goodput_fleet.time_rounds", cache(partial(time_rounds, seeds=(0,))))
     alike = FLEET.replace("laptop", "desk").replace("late", "a :computer: [red]")
     (tmp_path / "fleet.toml").write_text(alike, encoding="utf-8")
     asked = ("--fleet", str(tmp_path / "fleet.toml"), "--days", "0.2", "--seeds", "1")
@@ -326,7 +332,7 @@ def test_different_machines_with_the_same_name_get_separate_rows(
     assert "\na :computer: [red] │" in printed(monkeypatch, capsys, *asked), "as it was typed"
 
 
-@pytest.mark.slow
+@pytest.mark.usefixtures("one_seed")
 def test_a_machine_that_is_on_for_an_hour_affects_only_that_shift(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:

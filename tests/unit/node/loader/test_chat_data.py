@@ -6,6 +6,7 @@ import shutil
 from collections import Counter
 from contextlib import closing
 from dataclasses import replace
+from functools import cache
 from io import StringIO
 
 import numpy as np
@@ -30,6 +31,7 @@ from tests.support.chats import WORDS, chat_tokenizer, numbered_chats, save_chat
 from tests.support.model_folders import tiny_model
 
 LENGTH = 128
+shared_tokenizer = cache(chat_tokenizer)
 
 
 class Run:
@@ -53,7 +55,7 @@ class Run:
 
 
 def numbers(rows):
-    text = chat_tokenizer().decode(np.asarray(rows).reshape(-1) & TOKEN)
+    text = shared_tokenizer().decode(np.asarray(rows).reshape(-1) & TOKEN)
     return [int(each) for each in re.findall(r"#(\d+)#", text)]
 
 
@@ -206,7 +208,7 @@ def test_a_little_text_is_mixed_in_whole_and_padding_does_not_weigh_in_the_loss(
     sources = (write_chats(tmp_path / "a.jsonl", numbered_chats(10, words=2)), tmp_path / "note.txt")
     sources += (write_text(tmp_path / "text.jsonl", 100),)
     run = Run(tmp_path, mix=tuple(SourceSpec(source=str(each), serve=True) for each in sources))
-    assert "The tide is late.</s>" in chat_tokenizer().decode(run.epochs().reshape(-1) & TOKEN)
+    assert "The tide is late.</s>" in shared_tokenizer().decode(run.epochs().reshape(-1) & TOKEN)
     evaluator = Evaluator(run.manifest, batches=run.data().heldout)
     loss, (chats, note, text) = evaluator.measure(tiny_model(initializer_range=1.0)), evaluator.by_source
     row = run.data().heldout()[0].rows

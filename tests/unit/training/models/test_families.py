@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import subprocess
-import sys
 from dataclasses import replace
 
 import peft
@@ -27,6 +26,7 @@ from geo_diloco.training.models.merging import plan_merge
 from geo_diloco.training.models.pretrained import prepare_model
 from tests.support.devices import DEVICES
 from tests.support.families import FAMILIES, published_model
+from tests.support.forks import PYTHON
 
 TOKENS = torch.randint(3, 256, (2, 16), generator=torch.Generator().manual_seed(0))
 QUICK = ("gemma3", "mistral3", "granitemoehybrid", "mamba2")
@@ -142,4 +142,4 @@ for family in ("qwen3_5", "lfm2", "mamba2"):
     with pytest.raises(RuntimeError, match="is_cuda"):
         published_model(family)(input_ids=TOKENS, use_cache=False)
 """
-    subprocess.run([sys.executable, "-c", code], cwd=repository, check=True)
+    subprocess.run([PYTHON, "-c", code], cwd=repository, check=True)
