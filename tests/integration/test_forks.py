@@ -44,7 +44,7 @@ def test_other_libraries_and_other_import_settings_get_a_true_start(tmp_path):
     assert is_fork(PYTHONPATH=str(tmp_path)), "a cache folder has that name too"
     (tmp_path / "transformers/__init__.py").touch()
     assert not is_fork(PYTHONPATH=str(tmp_path))
-    assert not is_fork(HF_HUB_OFFLINE="0")
+    assert not is_fork(OMP_NUM_THREADS="2")
 
 
 def test_a_fork_uses_its_own_hub_cache(tmp_path):

@@ -43,8 +43,8 @@ REPOSITORY = Path(__file__).resolve().parents[2]
 _TRUE_PYTHON = os.path.normpath(PYTHON)
 """A test may set `sys.executable` to `PYTHON`, but the server cannot be a fork of itself."""
 _READ_BY_IMPORTS = ("PYTHON", "HF_", "TRANSFORMERS_", "OMP_", "MKL_", "HIVEMIND_", "HOME", "XDG_CACHE_HOME")
-_HUB_FOLDERS = ("HOME", "XDG_CACHE_HOME", "HF_HOME", "HF_HUB_CACHE")
-_REPRODUCED = {"PYTHONPATH", "PYTHONSAFEPATH", "PYTHONUNBUFFERED", *_HUB_FOLDERS}
+_HUB_SETTINGS = ("HOME", "XDG_CACHE_HOME", "HF_HOME", "HF_HUB_CACHE", "HF_HUB_OFFLINE", "TRANSFORMERS_OFFLINE")
+_REPRODUCED = {"PYTHONPATH", "PYTHONSAFEPATH", "PYTHONUNBUFFERED", *_HUB_SETTINGS}
 _PACKAGES = ("cli", "groups", "node", "runtime", "tools", "training")
 _LIBRARIES = (
     "torch._dynamo",  # the first optimizer imports it
@@ -74,7 +74,7 @@ _connections = {}
 """To the servers, by whether they have imported this checkout's package."""
 _server = None
 _import_settings = {}
-_hub_folders = {name: os.environ[name] for name in _HUB_FOLDERS if name in os.environ}
+_hub_settings = {}
 
 
 # ---- the caller
@@ -84,6 +84,7 @@ def install():
     """Let `subprocess` fork the commands that begin with `PYTHON`. The server starts with the first of them."""
     if sys.platform == "linux":
         _import_settings.update(_settings_in(os.environ))
+        _hub_settings.update({name: os.environ[name] for name in _HUB_SETTINGS if name in os.environ})
         subprocess.Popen._execute_child = _start
 
 
@@ -171,7 +172,7 @@ def _connect(has_package):
     global _server
     if not _connections:
         others = {name: value for name, value in os.environ.items() if not name.startswith(_READ_BY_IMPORTS)}
-        others |= _hub_folders
+        others |= _hub_settings
         _connections[True], with_package = socket.socketpair()
         _connections[False], without_package = socket.socketpair()
         with with_package, without_package:
@@ -292,10 +293,10 @@ def _become(caller, request_file, namespace, *streams):
     sys.stdout = io.TextIOWrapper(io.FileIO(1, "w", closefd=False), write_through=True)
     sys.stderr = io.TextIOWrapper(io.FileIO(2, "w", closefd=False), write_through=True, errors="backslashreplace")
     os.chdir(request["cwd"])
-    has_other_folders = any(os.environ.get(name) != request["environment"].get(name) for name in _HUB_FOLDERS)
+    has_other_settings = any(os.environ.get(name) != request["environment"].get(name) for name in _HUB_SETTINGS)
     os.environ.clear()
     os.environ.update(request["environment"])
-    if has_other_folders:
+    if has_other_settings:
         importlib.reload(sys.modules["huggingface_hub.constants"])
     sys.executable = _TRUE_PYTHON
     subprocess.Popen._execute_child = _execute_child
