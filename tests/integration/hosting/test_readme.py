@@ -19,7 +19,7 @@ from benchmarks.support.namespaces import Namespaces
 from geo_diloco.common.relay_address import RelayAddress
 from geo_diloco.demo.files import toml_from_manifest
 from geo_diloco.manifest import StopSpec
-from geo_diloco.protocol.messages import Commit
+from geo_diloco.protocol.messages import Commit, Entry, RosterChange
 from geo_diloco.runtime.storage.chain import read_entries
 from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.status import RunStatus
@@ -36,6 +36,7 @@ README = (KIT / "README.md").read_text()
 NAMES = ("bootstrap-1", "bootstrap-2", "founder", "standby", "learner-1", "learner-2")
 ROUTER = len(NAMES)
 MANIFEST = replace(demo_manifest(), model=TINY_MODEL, stop=StopSpec(minutes=60.0))
+MANIFEST = replace(MANIFEST, data=replace(MANIFEST.data, sequence_length=32, batch_size=2))
 
 
 class Deployment:
@@ -77,23 +78,32 @@ class Deployment:
 
         wait_until(check, what)
 
+    def standbys_chain(self) -> list[Entry]:
+        chain = self.hosts["standby"].root / "var/lib/geo-diloco-standby/run/chain.jsonl"
+        return read_entries(chain) if chain.exists() else []
+
     def is_merged(self, learner: str) -> bool:
         """Whether the standby's chain has a commit with this learner's work."""
         key = next(self.hosts[learner].root.glob(".local/**/identity.key"), None)
-        chain = self.hosts["standby"].root / "var/lib/geo-diloco-standby/run/chain.jsonl"
-        if key is None or not chain.exists():
+        if key is None:
             return False
         peer = Identity.load_or_create(key).peer_id
-        commits = [entry for entry in read_entries(chain) if isinstance(entry, Commit)]
+        commits = [entry for entry in self.standbys_chain() if isinstance(entry, Commit)]
         return any(part.peer == peer for commit in commits for part in commit.participants)
 
     def has_three_electors(self) -> bool:
+        """The command is costly to start, so it runs only once the chain has such a roster."""
+        if not any(isinstance(entry, RosterChange) and len(entry.roster) == 3 for entry in self.standbys_chain()):
+            return False
         output = self.hosts["learner-1"].run("geo-diloco status invite-learner.txt --json")
         election = RunStatus.parse(json.loads(output)).election
         return election is not None and len(election.roster) == 3 and election.durable_seq == election.head_seq
 
     def get(self, name: str, port: int, path: str) -> str:
         return self.hosts[name].run(f"curl -fsS --retry 200 --retry-delay 1 --retry-connrefused 127.0.0.1:{port}{path}")
+
+    def identity(self, bootstrap: str) -> str:
+        return json.loads(self.get(bootstrap, 31331, "/v1/bootstrap"))["maddrs"][0].partition("/p2p/")[2]
 
 
 @pytest.fixture
@@ -121,6 +131,7 @@ def test_an_old_invite_outlives_a_bootstrap_and_the_founder(deployment: Deployme
     deployment.wait(deployment.has_three_electors, "a durable roster")
     deployment.wait(lambda: all("joined http" in hosts[name].logs() for name in NAMES[:2]), "the bootstraps to join")
 
+    identity = deployment.identity("bootstrap-1")
     for name in ("bootstrap-1", "founder"):
         deployment.network.cut([NAMES.index(name)], range(ROUTER + 1))
         hosts[name].close()
@@ -138,6 +149,22 @@ def test_an_old_invite_outlives_a_bootstrap_and_the_founder(deployment: Deployme
     standby.run("systemctl stop geo-diloco-standby")
     assert invite not in process and "gd1-" not in standby.logs()
     assert not re.search("Traceback|not permitted|Permission denied|Read-only", standby.logs())
+    check_move(deployment, identity)
+
+
+def check_move(deployment: Deployment, identity: str) -> None:
+    """The lost bootstrap's key gives the other one its identity. Docker's health check notices the restart."""
+    old, new = (deployment.hosts[name] for name in NAMES[:2])
+    assert deployment.identity("bootstrap-2") != identity
+    (key,) = re.findall(r"`(/\S+/identity.key)`", README)
+    new.run(f"cp {old.root}{key} {key}; systemctl stop geo-diloco-bootstrap")
+    service = yaml.safe_load((KIT / "compose.yaml").read_text())["services"]["bootstrap"]
+    _, _, *arguments = service["healthcheck"]["test"]
+    health_check = shlex.join([sys.executable, *arguments])
+    new.run(health_check, status=1)
+    new.run("systemctl start geo-diloco-bootstrap")
+    assert deployment.identity("bootstrap-2") == identity
+    new.run(health_check)
 
 
 def test_a_relayed_run_needs_no_open_port_and_outlives_an_upgrade_of_the_relay(deployment: Deployment) -> None:
@@ -158,7 +185,9 @@ def test_a_relayed_run_needs_no_open_port_and_outlives_an_upgrade_of_the_relay(d
     deployment.follow("standby", "Add a relay", block=2, relay=relay)
     deployment.wait(lambda: "through the relay" in standby.logs(), "the standby's registration")
 
+    identity = deployment.identity("bootstrap-1")
     deployment.follow("bootstrap-1", "Upgrade")
+    assert deployment.identity("bootstrap-1") == identity
     shutil.copy(founder.root / "my-run/invite-learner.txt", hosts["learner-1"].root)
     deployment.follow("learner-1", "Add learners")
     deployment.wait(lambda: deployment.is_merged("learner-1"), "the learner's work")
@@ -168,28 +197,3 @@ def test_a_relayed_run_needs_no_open_port_and_outlives_an_upgrade_of_the_relay(d
     command = standby.run("cat /proc/$(cat /run/geo-diloco-standby.pid)/cmdline")
     assert RelayAddress.parse(relay).secret not in command + standby.logs() + founder.logs()
     assert not re.search("Traceback|not permitted|Permission denied|Read-only", bootstrap.logs() + standby.logs())
-
-
-def test_a_bootstrap_keeps_its_identity_over_an_upgrade_and_a_move(deployment: Deployment) -> None:
-    def identity(name: str) -> str:
-        return json.loads(deployment.get(name, 31331, "/v1/bootstrap"))["maddrs"][0].partition("/p2p/")[2]
-
-    old, new = (deployment.hosts[name] for name in NAMES[:2])
-    deployment.follow("bootstrap-1", "Install", "Start the bootstraps")
-    before = identity("bootstrap-1")
-    deployment.follow("bootstrap-1", "Upgrade")
-    assert identity("bootstrap-1") == before
-    old.close()
-
-    deployment.follow("bootstrap-2", "Install", "Start the bootstraps")
-    assert identity("bootstrap-2") != before
-    (key,) = re.findall(r"`(/\S+/identity.key)`", README)
-    new.run(f"cp {old.root}{key} {key}; systemctl stop geo-diloco-bootstrap")
-    _, _, *arguments = yaml.safe_load((KIT / "compose.yaml").read_text())["services"]["bootstrap"]["healthcheck"][
-        "test"
-    ]
-    health_check = shlex.join([sys.executable, *arguments])
-    new.run(health_check, status=1)
-    new.run("systemctl start geo-diloco-bootstrap")
-    assert identity("bootstrap-2") == before
-    new.run(health_check)

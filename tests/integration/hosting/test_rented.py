@@ -19,7 +19,7 @@ import pytest
 import yaml
 
 from geo_diloco.demo.files import toml_from_manifest
-from geo_diloco.manifest import ModelSpec, RunManifest, SyncSpec
+from geo_diloco.manifest import DataSpec, ModelSpec, RunManifest, SyncSpec
 from geo_diloco.node.control.channel import send_request
 from tests.support.peers import Peers
 from tests.support.waiting import LIMIT_S, wait_until
@@ -142,7 +142,8 @@ class Rental(Peers):
     def found(self) -> str:
         model = ModelSpec(factory="tests.support.tiny_language:tiny_language", factory_arguments={"width": 32})
         sync = SyncSpec(num_fragments=2, interval_steps=6, carry_cap=1e6)  # the default cap may drop tokens
-        (self.root / "run.toml").write_text(toml_from_manifest(RunManifest(model=model, sync=sync)))
+        data = DataSpec(sequence_length=32, batch_size=2)
+        (self.root / "run.toml").write_text(toml_from_manifest(RunManifest(model=model, data=data, sync=sync)))
         super().found()
         return (self.root / "founder/invite-learner.txt").read_text()
 
