@@ -13,7 +13,7 @@ from geo_diloco.node import amend, replay
 from geo_diloco.numerics.codecs import frame
 from geo_diloco.protocol.messages import Amendment, Commit
 from geo_diloco.runtime.storage.store import BlobStore
-from tests.support.elected_run import ElectedRun
+from tests.support.elected_run import ElectedRun, SmallRun
 from tests.support.waiting import LIMIT_S
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(900), pytest.mark.slow]
@@ -21,7 +21,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.timeout(900), pytest.mark.slo
 
 @pytest.fixture
 def run(tmp_path: Path) -> Iterator[ElectedRun]:
-    made = ElectedRun(tmp_path, num_commits=10_000)
+    made = SmallRun(tmp_path, num_commits=10_000)
     yield made
     made.close()
 

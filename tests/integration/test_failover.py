@@ -15,7 +15,7 @@ from geo_diloco.config import changed_manifest, load_manifest
 from geo_diloco.demo.files import toml_from_manifest
 from geo_diloco.node import export, replay
 from geo_diloco.protocol.messages import Open, RosterChange
-from tests.support.elected_run import ElectedRun, told_in
+from tests.support.elected_run import ElectedRun, SmallRun, told_in
 from tests.support.ports import free_port
 from tests.support.waiting import LIMIT_S
 
@@ -24,7 +24,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.timeout(900), pytest.mark.slo
 
 @pytest.fixture
 def run(tmp_path: Path) -> Iterator[ElectedRun]:
-    made = ElectedRun(tmp_path, num_commits=10_000)  # until `finish`
+    made = SmallRun(tmp_path, num_commits=10_000)  # until `finish`
     yield made
     made.close()
 
@@ -69,8 +69,7 @@ def test_when_the_syncer_is_killed_another_goes_on_and_the_killed_one_comes_back
     assert replays["founder"].merges_redone == 0 < replays["founder"].merges_missing, "it kept no contributions"
 
 
-def test_a_syncer_that_is_told_to_leave_hands_over(run: ElectedRun) -> None:
-    run.begin()
+def check_handover(run: ElectedRun) -> None:
     old, status = run.wait_syncer()
     run.process_of(old).send_signal(signal.SIGTERM)
     run.wait_successor(old, status["term"])
@@ -82,14 +81,14 @@ def test_a_syncer_that_is_told_to_leave_hands_over(run: ElectedRun) -> None:
     assert 3 in [len(each.roster) for each in changes]
 
 
-def test_a_forwarder_that_is_down_for_two_seconds_causes_no_election(run: ElectedRun) -> None:
+def test_a_syncer_outlasts_two_seconds_without_its_forwarder_and_hands_over_when_told_to_leave(run: ElectedRun) -> None:
     public_port = free_port()
     own_port = free_port()
     forwarder = Relay(own_port, (Flow(), Flow()))
     run.founder_flags = ("--port", str(own_port), "--announce", f"127.0.0.1:{public_port}")
 
     def begin() -> dict[str, Any]:
-        run.begin(num_learners=1)
+        run.begin()
         return run.wait_status_of(run.root / "founder")
 
     def go_on() -> dict[str, Any]:
@@ -100,12 +99,13 @@ def test_a_forwarder_that_is_down_for_two_seconds_causes_no_election(run: Electe
             assert any("lost the syncer" in line for line in told), "a standby bypassed the forwarder"
         return run.wait_syncer()[1]
 
-    async def interrupt() -> tuple[dict[str, Any], dict[str, Any]]:
+    async def interrupt() -> None:
         async with forwarder.running(public_port):
             before = await asyncio.to_thread(begin)
         await asyncio.sleep(2)
         async with forwarder.running(public_port):
-            return before, await asyncio.to_thread(go_on)
+            after = await asyncio.to_thread(go_on)
+            assert (after["peer"], after["term"]) == (before["peer"], before["term"])
+            await asyncio.to_thread(check_handover, run)
 
-    before, after = asyncio.run(interrupt())
-    assert (after["peer"], after["term"]) == (before["peer"], before["term"])
+    asyncio.run(interrupt())

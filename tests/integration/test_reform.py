@@ -11,19 +11,19 @@ import pytest
 from geo_diloco.errors import ConfigError, DirectoryError
 from geo_diloco.node import amend, reform, replay
 from geo_diloco.protocol.messages import Commit, Reform
-from tests.support.elected_run import ElectedRun
+from tests.support.elected_run import ElectedRun, SmallRun
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(900), pytest.mark.slow]
 
 
 @pytest.fixture
 def run(tmp_path: Path) -> Iterator[ElectedRun]:
-    made = ElectedRun(tmp_path, num_commits=10_000)
+    made = SmallRun(tmp_path, num_commits=10_000)
     yield made
     made.close()
 
 
-def test_the_owner_goes_on_without_most_electors(run: ElectedRun) -> None:
+def test_the_owner_goes_on_without_most_electors(run: ElectedRun, request: pytest.FixtureRequest) -> None:
     run.begin()
     key = run.root / "founder" / "key.pem"
     left = run.standby_dir(2)
@@ -46,6 +46,7 @@ def test_the_owner_goes_on_without_most_electors(run: ElectedRun) -> None:
     with pytest.raises(ConfigError, match="matches 0 peers"):
         unknown.result()
     assert declined.result() == "nothing is reformed"
+    request.getfixturevalue("short_survey")  # by now the lost electors' offers have expired
     assert "reformed" in reform(str(left), ["all-live"], key=key, confirm=lambda text: True)
     run.wait(lambda: run.commits() > before + 2, "commits in the new branch")
     run.start_founder()

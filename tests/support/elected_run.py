@@ -17,7 +17,7 @@ from geo_diloco.manifest import ElectionSpec
 from geo_diloco.node import amend
 from geo_diloco.node.addresses.settings import read_ports
 from geo_diloco.node.folder.credentials import folder_principal
-from geo_diloco.node.folder.rundir import RunDir, read_manifest
+from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.protocol.messages import Commit, Entry, Found
 from geo_diloco.runtime.net.client import fetch_status
 from geo_diloco.runtime.net.signing import signed_session
@@ -67,7 +67,7 @@ class ElectedRun(Run):
 
     def status_of(self, folder: Path) -> dict[str, Any]:
         async def fetch(peer: RunDir) -> dict[str, Any]:
-            principal = folder_principal(peer, read_manifest(peer).run_id())
+            principal = folder_principal(peer, self._ready["run"])
             async with asyncio.timeout(30), signed_session(principal) as session:
                 return await fetch_status(session, read_ports(peer).url)
 
@@ -205,6 +205,13 @@ class ElectedRun(Run):
         tokens = summarize_tokens(self.tapes(), entries, found.num_elements)
         assert tokens.balances, tokens
         assert tokens.merged > 0
+
+
+class SmallRun(ElectedRun):
+    """For tests of networks and elections, which do not judge what is learned."""
+
+    width = 16
+    sequence_length = 32
 
 
 def told_in(folder: Path) -> list[str]:

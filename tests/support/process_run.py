@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from geo_diloco.demo.files import toml_from_manifest
-from geo_diloco.manifest import EvalSpec, ModelSpec, StopSpec, SyncSpec
+from geo_diloco.manifest import EvalSpec, StopSpec, SyncSpec
 from geo_diloco.node import amend, replay
 from geo_diloco.protocol.messages import Commit, Entry, Found
 from geo_diloco.runtime.storage.chain import read_entries
@@ -22,11 +22,15 @@ from geo_diloco.training.planning.presets import demo_manifest
 from tests.support.forks import PYTHON
 from tests.support.peers import Peers
 from tests.support.ports import free_port
+from tests.support.tiny_language import TINY_MODEL
 from tests.support.waiting import LIMIT_S, wait_until
 
 
 class Run:
     """A founder and its learners, as a person would start them."""
+
+    width = 64
+    sequence_length = 64
 
     def __init__(self, root: Path, *, num_commits: int) -> None:
         self.root = root
@@ -39,8 +43,8 @@ class Run:
         demo = demo_manifest()
         manifest = replace(
             demo,
-            model=ModelSpec(factory="tests.support.tiny_language:tiny_language", factory_arguments={"width": 64}),
-            data=replace(demo.data, sequence_length=64, batch_size=4),
+            model=replace(TINY_MODEL, factory_arguments={"width": self.width}),
+            data=replace(demo.data, sequence_length=self.sequence_length, batch_size=4),
             sync=SyncSpec(interval_steps=8, num_fragments=2, overlap_steps=2),
             stop=StopSpec(commits=num_commits),
             evaluation=EvalSpec(every_seconds=0, sequences=16),

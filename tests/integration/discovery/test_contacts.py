@@ -41,6 +41,7 @@ class BootstrappedRun(Run):
     def join(self, number: int, *more: str, machine: str = "") -> None:
         """Start a learner. `machine` names a fresh state folder that has no contacts of the run."""
         flags = ["--run-dir", str(self.learner_dir(number)), "--threads", "1", "--device", "cpu", "--save-every-s", "1"]
+        flags += ["--pace", "100"]
         environment = os.environ | ({"XDG_STATE_HOME": str(self.root / machine)} if machine else {})
         arguments = ("join", self.invite.to_string(), *flags, *more)
         self.learners[number] = self.peers.start(f"learner-{number}", *arguments, environment=environment)

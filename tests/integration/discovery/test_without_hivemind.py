@@ -11,14 +11,14 @@ from typing import Any
 import pytest
 
 from geo_diloco.runtime.wire.invite import Invite
-from tests.support.elected_run import ElectedRun, told_in
+from tests.support.elected_run import SmallRun, told_in
 from tests.support.waiting import LIMIT_S
 from tests.support.without_hivemind import launcher_without_hivemind
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(900), pytest.mark.slow]
 
 
-class RunWithoutHivemind(ElectedRun):
+class RunWithoutHivemind(SmallRun):
     """Only the servers have hivemind. Every other process is a new machine, without saved contacts."""
 
     def launcher(self, name: str) -> tuple[str, ...]:

@@ -93,12 +93,12 @@ def test_a_standby_counts_once_its_port_opens_and_serves_newcomers_without_a_syn
     run.network.run(1, "iptables -A INPUT -i wan0 -p tcp --syn -j DROP")
     run.start_founder(*run.network.flags(0), "--no-port-mapping")
     run.start_standby(1)
-    run.start_learner(2, "--pace", "100", "--no-elector")
     run.wait(lambda: "firewall" in run.log("standby-1"), "the standby's warning")
     assert not run.election("founder")["standbys"]
     assert "is unreachable and can't take over" in run.tool("status", "--verbose")
     run.network.run(1, "iptables -F INPUT")
     run.wait(lambda: bool(run.election("standby-1")["dialled"]), "the syncer to reach the standby")
+    run.start_learner(2, "--pace", "100", "--no-elector")
     run.wait_merged(2, "standby-1")
     run.learners[2].kill()
     run.founder.kill()

@@ -99,12 +99,33 @@ def test_an_export_warns_if_only_a_deposed_founder_answers(make_run):
     assert "may be behind" in run.tool("export", "--to", str(run.root / "second"))
 
 
-def test_the_invite_outlives_a_restart_and_a_new_address_of_the_founder(make_run):
-    run = make_run("founder", "learner-1")
+def check_that_a_released_learner_is_told_to_upgrade(run):
+    run.released["learner-2"] = released_code(RELEASE_050)
+    run.start_learner(2)
+    assert run.learners.pop(2).wait() != 0
+    assert "older than the invite" in run.log("learner-2")
+
+
+def check_that_the_relay_is_named_while_it_is_down(run):
+    run.bootstrap.kill()
+    run.start_learner(1, "--no-elector", "--pace", "300")
+    run.wait(lambda: "the relay does not answer" in run.log("learner-1"), "the learner's reason")
+    assert "may be over" not in run.log("learner-1")
+    assert "syncer-relay-down" in run.tool("doctor", "--json", status=1)
+    assert "does not answer" in run.status()["relay"]["problem"]
+    restart_relay(run)
+    wait_all_merged(run, "founder")
+    assert not run.status()["relay"].get("problem")
+    assert run.status()["relay"]["returned_s"] >= 0
+
+
+def test_the_invite_outlives_an_outage_of_the_relay_and_a_restart_and_a_new_address_of_the_founder(make_run):
+    run = make_run("founder", "learner-1", "learner-2", "tool")
     run.start_founder("--relay", run.relay)
     invite = run.invite
-    run.start_learner(1)
-    wait_all_merged(run, "founder")
+    check_that_a_released_learner_is_told_to_upgrade(run)
+    check_that_the_relay_is_named_while_it_is_down(run)
+
     run.founder.kill()
     run.founder.wait()
     run.start_founder()
@@ -137,36 +158,13 @@ def test_neighbours_connect_directly_and_a_learner_behind_a_proxy_is_relayed(mak
         assert run.tool("status").count(", direct") == 2
 
 
-def test_the_relay_is_named_while_it_is_down(make_run):
-    run = make_run("founder", "learner-1", "tool")
-    run.start_founder("--relay", run.relay)
-    run.bootstrap.kill()
-    run.start_learner(1)
-    run.wait(lambda: "the relay does not answer" in run.log("learner-1"), "the learner's reason")
-    assert "may be over" not in run.log("learner-1")
-    assert "syncer-relay-down" in run.tool("doctor", "--json", status=1)
-    assert "does not answer" in run.status()["relay"]["problem"]
-    restart_relay(run)
-    wait_all_merged(run, "founder")
-    assert not run.status()["relay"].get("problem")
-    assert run.status()["relay"]["returned_s"] >= 0
-
-
-def test_a_released_learner_is_told_to_upgrade(make_run):
-    run = make_run("founder", "learner-1")
-    run.released["learner-1"] = released_code(RELEASE_050)
-    run.start_founder("--relay", run.relay)
-    run.start_learner(1)
-    assert run.learners[1].wait() != 0
-    assert "older than the invite" in run.log("learner-1")
-
-
 @pytest.mark.parametrize("commit", [RELEASE_050, *weekly(WIRE_6)])
 def test_a_released_learner_trains_beside_a_relayed_standby_and_the_owner_is_told(make_run, commit):
     run = make_run("standby-1", "learner-1", "learner-2", "tool", public=("founder",))
     run.released["learner-1"] = released_code(commit)
     manifest = run.root / "run.toml"
-    manifest.write_text(manifest.read_text().replace("width = 64", "width = 160"))  # large enough for a collector
+    larger = manifest.read_text().replace(f"width = {run.width}", "width = 160")  # enough for a collector
+    manifest.write_text(larger)
     run.start_founder(*run.network.flags(run.hosts["founder"]), "--no-port-mapping")
     run.start_standby(1, "--relay", run.relay)
     run.wait(lambda: run.election("founder")["standbys"], "the standby")

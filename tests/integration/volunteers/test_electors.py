@@ -10,7 +10,7 @@ import pytest
 
 from geo_diloco.node import replay
 from geo_diloco.protocol.messages import Commit, Reform
-from tests.support.elected_run import ElectedRun, told_in
+from tests.support.elected_run import SmallRun, told_in
 from tests.support.forks import PYTHON
 from tests.support.process_run import Run
 from tests.support.waiting import LIMIT_S
@@ -26,7 +26,7 @@ runpy.run_module("geo_diloco", run_name="__main__")
 """
 
 
-class VolunteerRun(ElectedRun):
+class VolunteerRun(SmallRun):
     def __init__(self, root: Path) -> None:
         Run.__init__(self, root, num_commits=1_000_000)
         self.standbys = {}

@@ -22,7 +22,7 @@ from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.protocol.messages import Commit, Found
 from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.tape import summarize_tokens
-from tests.support.elected_run import ElectedRun
+from tests.support.elected_run import SmallRun
 from tests.support.net.networks import Network
 from tests.support.process_run import check_nothing_left
 from tests.support.waiting import LEASE_S, LIMIT_S
@@ -31,8 +31,8 @@ REACHABLE = ("founder", "standby-1", "standby-2")
 HOSTS = (*REACHABLE, "learner-1", "learner-2")
 
 
-class CutRun(ElectedRun):
-    """`ElectedRun` on a network; without one, everything is on loopback."""
+class CutRun(SmallRun):
+    """`SmallRun` on a network; without one, everything is on loopback."""
 
     def __init__(self, root: Path, network: Network | None = None) -> None:
         super().__init__(root, num_commits=1)

@@ -8,11 +8,12 @@ import pytest
 from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.protocol.messages import Commit
 from geo_diloco.runtime.wire.identity import Identity
-from tests.support.elected_run import ElectedRun
+from tests.support.elected_run import SmallRun
+from tests.support.forks import FORK_CHILDREN, PYTHON
 from tests.support.releases import REPOSITORY
 
 
-class GatewayRun(ElectedRun):
+class GatewayRun(SmallRun):
     """Gives each peer its own environment and state folder, on the host that `hosts` has for its name."""
 
     def __init__(self, root, network, hosts):
@@ -22,6 +23,10 @@ class GatewayRun(ElectedRun):
         self.proxies = {}
         self.released = {}
         """The folders with the code of the peers that run a release."""
+
+    def program(self, name):
+        """`doctor` checks the machine in a child process."""
+        return (PYTHON, FORK_CHILDREN, "-m", "geo_diloco") if name == "tool" else super().program(name)
 
     def _start(self, name, *arguments):
         host = self.hosts[name]
