@@ -76,12 +76,14 @@ def lockstep_digests(root, num_standbys):
     return {(each.fragment, each.version): (each.state_digest, each.momentum_digest) for each in commits}
 
 
+@pytest.mark.usefixtures("direct_peers")
 def test_lockstep_gives_the_same_digests_with_one_server_and_with_three(tmp_path, monkeypatch):
     monkeypatch.setattr(base, "COLLECTED_ELEMENTS_MIN", 0)
     alone = lockstep_digests(tmp_path / "alone", 0)
     assert len(alone) == 12 and lockstep_digests(tmp_path / "shared", 2) == alone
 
 
+@pytest.mark.usefixtures("direct_peers")
 def test_a_learner_uploads_to_a_standby_that_joins_after_it(tmp_path, monkeypatch):
     monkeypatch.setattr(base, "COLLECTED_ELEMENTS_MIN", 0)
     manifest = replace(tiny_manifest(admission="token"), election=ONE_ELECTOR)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import signal
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -110,6 +111,7 @@ def test_a_download_that_outlasts_the_entries_ends_in_training(run: CompactingRu
     run.start("slow", *LEARNER)
     while not any((run.root / "slow").glob("join*.json")):
         assert run.peers.processes["slow"].poll() is None, run.log("slow")
+        time.sleep(0.002)
     run.peers.processes["slow"].send_signal(signal.SIGSTOP)
     run.wait_compacted("founder", past="founder")
     run.wait_merged("founder", 1)

@@ -51,6 +51,7 @@ def until(condition, *peers):
             raise each.error
 
 
+@pytest.mark.usefixtures("direct_peers")
 def test_one_learner_finishes_with_its_declared_samples(tmp_path):
     folder = tmp_path / "founder"
     with ThreadedServer(folder, script_manifest()) as founder:

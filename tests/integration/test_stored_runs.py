@@ -67,7 +67,7 @@ def test_resume_with_the_stored_invite(root: Path) -> None:
     with (
         geo_diloco.found(root / "founder", port=PORT),
         Standby(Invite.parse(invite), PeerConfig(run_dir=root / "standby", announce="127.0.0.1")) as standby,
-        geo_diloco.join(invite, run_dir=root / "learner", pace_ms=20, elector=False) as peer,
+        geo_diloco.join(invite, run_dir=root / "learner", pace_ms=80, elector=False) as peer,
     ):
         model = peer.build_model()
         optimizer = stored_optimizer(model, peer.manifest.inner)

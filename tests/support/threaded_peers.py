@@ -9,7 +9,7 @@ from dataclasses import replace
 import torch
 
 import geo_diloco
-from geo_diloco.config import PeerConfig
+from geo_diloco.config import peer as peer_config
 from geo_diloco.errors import SlowError, UserError
 from geo_diloco.manifest import ElectionSpec, ModelSpec, StopSpec, SyncSpec
 from geo_diloco.monitoring.health import assess
@@ -86,13 +86,16 @@ class ThreadedServer(ThreadedPeer):
         self._source = source or folder
         super().__init__(folder)
 
+    def _config(self, **settings):
+        """Load the settings as `found` does, so that the `direct_peers` fixture applies."""
+        usual = {"run_dir": self.folder, "port": 0, "port_mapping": False}
+        return peer_config.load_peer_config(usual | settings, environment={})
+
     def _run(self):
         if isinstance(self._source, str):
-            config = PeerConfig(run_dir=self.folder, announce="127.0.0.1", port=0, port_mapping=False)
-            server = Standby(Invite.parse(self._source), config, check=self._check)
+            server = Standby(Invite.parse(self._source), self._config(announce="127.0.0.1"), check=self._check)
         else:
-            config = PeerConfig(run_dir=self.folder, port=0, port_mapping=False)
-            server = Founder(self._source, config, check=self._check)
+            server = Founder(self._source, self._config(), check=self._check)
         with server:
             self.handle = server
             while not self._stop.wait(0.05):

@@ -6,6 +6,7 @@ import asyncio
 import shutil
 import time
 from contextlib import ExitStack, suppress
+from dataclasses import replace
 
 import pytest
 
@@ -24,12 +25,17 @@ from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
+LONE_LEASE_S = 5.0
+"""A founder repeats its requests in proportion to the lease, and nobody here could take its role after a stall."""
+
 
 class LoneRun(ExitStack):
     def __init__(self, root):
         super().__init__()
         self.root, self.folder = root, root / "founder"
-        self.founder = self.enter_context(ThreadedServer(self.folder, tiny_manifest()))
+        manifest = tiny_manifest()
+        manifest = replace(manifest, election=replace(manifest.election, lease_seconds=LONE_LEASE_S))
+        self.founder = self.enter_context(ThreadedServer(self.folder, manifest))
         wait_until(lambda: self.founder.handle or self.founder.error, "the founder")
         self.invite = self.founder.handle.info.learner_invite
 
@@ -77,6 +83,7 @@ def run(tmp_path):
 
 
 @pytest.mark.parametrize("is_obsolete", [True, False])
+@pytest.mark.usefixtures("direct_peers")
 def test_damage_found_while_a_slow_snapshot_is_written_does_not_stop_commits(run, monkeypatch, is_obsolete):
     first = run.join()
     train(first, 4, run.founder)
@@ -100,6 +107,7 @@ def test_damage_found_while_a_slow_snapshot_is_written_does_not_stop_commits(run
 @pytest.mark.parametrize(
     ("how", "learner_restarts"), [(damage.flip, False), (damage.truncate, False), (damage.flip, True)]
 )
+@pytest.mark.usefixtures("direct_peers")
 def test_a_learner_supplies_the_update_that_the_founder_lost(run, how, learner_restarts):
     learner = run.join()
     train(learner, 6, run.founder)
@@ -116,7 +124,8 @@ def test_a_learner_supplies_the_update_that_the_founder_lost(run, how, learner_r
 
 @pytest.mark.parametrize("how", [damage.flip, damage.delete])
 @pytest.mark.usefixtures("short_survey")
-def test_lost_update_is_reported_with_a_reform_command_that_works(run, how):
+def test_lost_update_is_reported_with_a_reform_command_that_works(run, how, monkeypatch):
+    monkeypatch.setattr("geo_diloco.tools.admin.reform.CATCH_UP_S", 2.0)  # no peer is there to send a copy
     learner = run.join()
     train(learner, 6, run.founder)
     learner.stop()
@@ -133,6 +142,7 @@ def test_lost_update_is_reported_with_a_reform_command_that_works(run, how):
 
 
 @pytest.mark.parametrize("joined_later", [False, True])
+@pytest.mark.usefixtures("short_survey")
 def test_a_founder_from_an_old_disk_image_notices_and_learners_follow_its_reform(run, joined_later):
     learner = run.join()
     train(learner, 3, run.founder)
@@ -157,6 +167,7 @@ def test_a_founder_from_an_old_disk_image_notices_and_learners_follow_its_reform
     run.check_export()
 
 
+@pytest.mark.usefixtures("direct_peers")
 def test_restarts_without_commits_keep_an_independent_older_snapshot(run):
     learner = run.join()
     train(learner, 4, run.founder)

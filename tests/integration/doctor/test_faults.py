@@ -87,9 +87,10 @@ class Stage:
         self.passed = {each.check for each in results if each.state == "ok"}
         return [each.code for each in results if each.code]
 
-    def command(self, *args: str) -> tuple[int, dict[str, Any]]:
+    def command(self, *args: str, is_fork: bool = True) -> tuple[int, dict[str, Any]]:
+        python = [PYTHON, FORK_CHILDREN] if is_fork else [os.path.normpath(PYTHON)]
         with self.network.inside(USER):
-            command = [PYTHON, FORK_CHILDREN, "-m", "geo_diloco", "doctor", "--json", "--device", "cpu", *args]
+            command = [*python, "-m", "geo_diloco", "doctor", "--json", "--device", "cpu", *args]
             done = subprocess.run(command, stdout=subprocess.PIPE, text=True, start_new_session=True)
         print(done.stdout)
         return done.returncode, json.loads(done.stdout)
@@ -112,7 +113,7 @@ def stage(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Stage]:
 def test_healthy(stage: Stage, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("HOME", "XDG_STATE_HOME", "TMPDIR"):
         monkeypatch.setenv(name, str(tmp_path))
-    status, report = stage.command(stage.invite, "--strict", "--volunteer", *stage.network.flags(USER))
+    status, report = stage.command(stage.invite, "--strict", "--volunteer", *stage.network.flags(USER), is_fork=False)
     assert (status, report["findings"]) == (0, [])
     assert {each["check"] for each in report["checks"] if each["state"] != "ok"} == {"dns", "proxy", "link"}
     assert not list(tmp_path.iterdir())

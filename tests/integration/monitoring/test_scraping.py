@@ -19,6 +19,7 @@ from geo_diloco.errors import ConfigError
 from geo_diloco.node.api.standby import Standby
 from geo_diloco.runtime.wire.invite import Invite
 from tests.fixtures.generate import MANIFEST
+from tests.support.forks import PYTHON
 from tests.support.owner import until
 from tests.support.peers import Peers
 from tests.support.ports import free_port
@@ -94,7 +95,8 @@ def check_queries(query, run):
 
 @pytest.mark.slow
 @needs_prometheus
-def test_prometheus_scrapes_every_role_through_a_handover(tmp_path):
+def test_prometheus_scrapes_every_role_through_a_handover(tmp_path, monkeypatch):
+    monkeypatch.setattr("sys.executable", PYTHON)  # for the learner's standby
     with ExitStack() as stack:
         enter = stack.enter_context
         flags = ["--host=127.0.0.1", "--port=0", "--http-port=0", "--json", f"--state-dir={tmp_path}/bootstrap"]
@@ -127,6 +129,7 @@ def test_prometheus_scrapes_every_role_through_a_handover(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("direct_peers")
 def test_a_failing_backup_shows_until_it_recovers(tmp_path):
     link = tmp_path / "mount"
     (tmp_path / "disk").mkdir()

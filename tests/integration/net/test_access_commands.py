@@ -103,6 +103,7 @@ def test_a_forced_revocation_outlasts_a_reform(owner: Owner, monkeypatch: pytest
         assert roster(founder) == [founder.info.peer] and founder.status()["access"]["revoked"] == 1
 
 
+@pytest.mark.usefixtures("direct_peers")
 def test_a_full_policy_outlasts_compaction(owner: Owner, monkeypatch: pytest.MonkeyPatch) -> None:
     async def fill(folder: OwnerFolder) -> str:
         peers = tuple(f"{number:064x}" for number in range(REVOKED_MAX))

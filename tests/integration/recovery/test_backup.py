@@ -191,6 +191,7 @@ def test_a_run_with_a_served_corpus_survives_a_failover_and_all_its_machines(tmp
 
 @pytest.mark.slow
 @pytest.mark.parametrize("trains", [True, False])
+@pytest.mark.usefixtures("direct_peers")
 def test_a_peer_whose_saved_state_is_newer_than_the_backup_joins_again(tmp_path, trains):
     location, folder = tmp_path / "location", tmp_path / ("learner" if trains else "follower")
 
@@ -251,6 +252,7 @@ def test_a_learner_that_is_ahead_of_the_backup_continues(tmp_path, moves):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("direct_peers")
 def test_an_outage_is_retried_and_the_finished_model_is_saved(tmp_path):
     disk, mount, log = tmp_path / "disk", tmp_path / "mount", tmp_path / "founder/log.jsonl"
     disk.mkdir()

@@ -89,6 +89,7 @@ def command(*arguments: object) -> str:
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("direct_peers")
 def test_a_spoiled_run_continues_from_its_best_snapshot(tmp_path: Path) -> None:
     folder = tmp_path / "founder"
     with found(tmp_path, keep_contributions=True) as founder, join(founder.invite, tmp_path / "learner") as peer:
@@ -128,6 +129,7 @@ def test_a_spoiled_run_continues_from_its_best_snapshot(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("direct_peers")
 def test_after_a_rollback_the_best_snapshot_is_not_a_discarded_one(tmp_path: Path) -> None:
     folder = tmp_path / "founder"
     with found(tmp_path) as founder:
@@ -182,6 +184,7 @@ def test_rollback_after_compaction_restart_and_handover(tmp_path: Path, monkeypa
             Trainer(peer).wait_for_weights(export(folder, tmp_path / "newest"))
 
 
+@pytest.mark.usefixtures("direct_peers")
 def test_a_loss_that_is_not_finite_is_reported_and_not_kept(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("geo_diloco.training.evaluation.heldout.heldout_loss", lambda *_: float("nan"))
     with found(tmp_path) as founder:
@@ -191,6 +194,7 @@ def test_a_loss_that_is_not_finite_is_reported_and_not_kept(tmp_path: Path, monk
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("direct_peers")
 def test_a_private_run_with_defences_trains_on_from_its_first_snapshot(tmp_path: Path) -> None:
     (tmp_path / "run.toml").write_text('admission = "token"\n' + MANIFEST)
     folder = tmp_path / "founder"

@@ -2,7 +2,6 @@
 
 import json
 import subprocess
-import sys
 
 import pytest
 from typer.testing import CliRunner
@@ -11,6 +10,7 @@ from geo_diloco.cli.app import app
 from geo_diloco.monitoring.health import assess
 from geo_diloco.node import folder_status
 from geo_diloco.runtime.wire.status import RunStatus
+from tests.support.commands import CLI
 from tests.support.owner import Owner, until
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(300)]
@@ -24,7 +24,7 @@ def test_watch_follows_a_change_of_syncer_to_the_end(tmp_path, request):
         return RunStatus.parse(json.loads(lines[-1])["status"] or {}) if lines else RunStatus()
 
     with owner.found() as founder, owner.standby(founder.invite, "standby") as standby, log.open("w") as out:
-        command = [sys.executable, "-m", "geo_diloco", "status", str(owner.folder), "--watch", "--json"]
+        command = [*CLI, "status", str(owner.folder), "--watch", "--json"]
         watch = subprocess.Popen(command, stdout=out)
         request.addfinalizer(lambda: (watch.kill(), watch.wait()))
         until(lambda: last().election and last().election.standbys)
