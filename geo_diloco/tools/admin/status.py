@@ -44,6 +44,7 @@ LIKELY_S = 2.0
 """Timeout for the known addresses, which are queried concurrently."""
 WITH_STANDBY_S = 10.0
 """Timeout for the DHT search once a standby has answered."""
+ASK_AGAIN_S = 2.0
 PAUSE_S = 0.5
 UNKNOWN_BOOTSTRAP = "/ip4/127.0.0.1/tcp/1/p2p/none"
 """A placeholder for an invite whose bootstraps are unknown."""
@@ -226,7 +227,7 @@ async def _from_contacts(finder: PeerFinder, standbys: list[dict[str, Any]]) -> 
 async def _keep_searching(finder: PeerFinder, known: Contacts) -> dict[str, Any]:
     """Search the DHT while the known addresses get more time: behind a slow proxy, only they can answer."""
     standbys = list[dict[str, Any]]()
-    searches = [finder.first(partial(_if_syncer, standbys)), _from_directory(finder, known, None)]
+    searches = [_ask_until_answered(finder, standbys), _from_directory(finder, known, None)]
     try:
         found = await first_answer(searches, lambda search: search)
     except DirectoryError:
@@ -235,6 +236,15 @@ async def _keep_searching(finder: PeerFinder, known: Contacts) -> dict[str, Any]
         raise
     assert found is not None
     return found
+
+
+async def _ask_until_answered(finder: PeerFinder, standbys: list[dict[str, Any]]) -> dict[str, Any] | None:
+    """Ask the known addresses again and again. A group's servers are in no directory, and may be starting."""
+    while True:
+        syncer = await finder.first(partial(_if_syncer, standbys))
+        if syncer or standbys:
+            return syncer
+        await asyncio.sleep(ASK_AGAIN_S)
 
 
 async def _if_syncer(others: list[dict[str, Any]], peer: LocatedPeer) -> dict[str, Any] | None:

@@ -66,6 +66,24 @@ def test_follower_or_peer_of_another_run_does_not_end_the_search(
         ask(tmp_path, monkeypatch, lambda port: [setattr(port, key, value) for key, value in change.items()] and None)
 
 
+def test_known_addresses_are_asked_again_while_the_directory_has_nothing(tmp_path, monkeypatch):
+    first = locate.PeerFinder.first
+    attempts = []
+
+    async def fails_at_first(finder, *arguments, **options):
+        attempts.append(finder)
+        return await first(finder, *arguments, **options) if len(attempts) > 3 else None
+
+    async def finds_nothing(*_):
+        await asyncio.sleep(status.LIMIT_S)
+        raise DirectoryError("no syncer of that run is in the directory")
+
+    monkeypatch.setattr(locate.PeerFinder, "first", fails_at_first)
+    monkeypatch.setattr(status, "_from_directory", finds_nothing)
+    monkeypatch.setattr(status, "ASK_AGAIN_S", 0)
+    assert ask(tmp_path, monkeypatch, lambda port: None)["role"] == "syncer"
+
+
 @pytest.mark.usefixtures("virtual_time")
 def test_silent_peer_only_briefly_delays_the_directory_search(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(status, "LIKELY_S", 0.05)
