@@ -108,6 +108,8 @@ class Policies:
     """A script run's closing rounds have no outer momentum, even if no plan came in time to end it."""
     steadies_script_limits: bool = _since(9)
     """In a script run, work that is merged before its learner has reported it does not lower the limits."""
+    finishes_abandoned_merges: bool = _since(9)
+    """A learner ignores the refusal of work whose merge it is still adopting, after a reform has abandoned that."""
 
 
 _FIRST_REVISIONS: dict[str, int] = {each.name: each.metadata["since"] for each in fields(Policies)}

@@ -159,6 +159,10 @@ class Adoptions:
         """
         return claim in self._committed[claim.fragment]
 
+    def is_merging(self, fragment: FragmentId) -> bool:
+        """Return whether a pending adoption takes the work in flight out of the replica, even if it is abandoned."""
+        return any(each.participations and each.is_known for each in self._pending[fragment])
+
     def is_pending(self, fragment: FragmentId) -> bool:
         """Return whether an adoption of the fragment is pending. A rollback counts as one adoption of all fragments."""
         return bool(self._pending[fragment]) or is_partly_restored(self.heads)

@@ -597,6 +597,8 @@ class LearnerMachine:
             return []
         if self._adoptions.is_committed(message.id):
             return []  # the chain outranks a refusal
+        if self._rules.policies.finishes_abandoned_merges and self._adoptions.is_merging(account.fragment):
+            return []
         blob = undecided.contribution.blob
         dropped = account.refuse()
         is_superseded = self.limit.is_closing and message.id.last_step < self.step

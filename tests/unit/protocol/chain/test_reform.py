@@ -35,7 +35,7 @@ from geo_diloco.protocol.events import (
     SnapshotKept,
 )
 from geo_diloco.protocol.identity import HelloInfo, LocalPeer
-from geo_diloco.protocol.messages import Commit, Durable, EntryHeader, Open, Reform
+from geo_diloco.protocol.messages import Commit, Decision, Durable, EntryHeader, Open, Reform
 from geo_diloco.protocol.peer import PeerMachine
 from geo_diloco.protocol.reasons import Why
 from geo_diloco.sim.protocol.disk import LAYOUT, RUN, fake_digest
@@ -271,13 +271,16 @@ def test_an_unconnected_reform_does_not_block_a_connected_one() -> None:
     assert learning.core.ledger.lineage == 1, "the connected reform is followed"
 
 
-def test_work_in_an_adoption_that_a_reform_interrupts_is_dropped() -> None:
+@pytest.mark.parametrize("is_refused", [False, True])
+def test_work_in_an_adoption_that_a_reform_interrupts_is_dropped(is_refused: bool) -> None:
     learning, chain = begun()
     claim = handed_in(learning)
     effects = take(learning, chain.commit(0, of(claim)))
     branch = reformed(chain, 1)
     effects = heard(learning, branch, 1)
     assert tokens_in(effects) == (0, 0), "the tokens are not counted as merged yet"
+    if is_refused:  # the new syncer does not know its base
+        learning.core._learner.decision(Decision(id=claim.id, verdict="refused", reason=""))
     effects = adopt(learning, 1)
     assert tokens_in(effects) == (0, claim.tokens_unmerged)
     tokens = learning.core.tokens()[0]
