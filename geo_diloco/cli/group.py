@@ -177,7 +177,13 @@ def join_group(invite: GroupInvite, settings: PeerConfig, for_runs: Mapping[str,
     from geo_diloco.common.observability import printable
     from geo_diloco.groups.member import serve_group
     from geo_diloco.groups.membership import MemberFolder
-    from geo_diloco.groups.site import TorchrunNode, follow_first_node, leave_with_torchrun, node_of_one_learner
+    from geo_diloco.groups.site import (
+        TorchrunNode,
+        follow_first_node,
+        leave_with_torchrun,
+        node_of_one_learner,
+        wait_for_earlier_job,
+    )
 
     def tell(text: str) -> None:
         say(printable(text), err=True)
@@ -196,5 +202,7 @@ def join_group(invite: GroupInvite, settings: PeerConfig, for_runs: Mapping[str,
         leave_with_torchrun()
     if node is not None and node.index > 0:
         follow_first_node(node, membership, tell)
-    else:
-        serve_group(membership, settings, tell, at_login=at_login, node=node)
+        return
+    if launched is not None:
+        wait_for_earlier_job(membership, tell)
+    serve_group(membership, settings, tell, at_login=at_login, node=node)

@@ -19,8 +19,9 @@ from geo_diloco.config.peer import LIMIT_MIN
 from geo_diloco.config.quantities import RATE_MIN
 from geo_diloco.errors import ConfigError
 from geo_diloco.groups.membership import MemberFolder
-from geo_diloco.groups.process import JoinOrder, LearnerOutcome, PeerProcess
+from geo_diloco.groups.process import LEAVE_S, JoinOrder, LearnerOutcome, PeerProcess
 from geo_diloco.node.api.signals import StopSignals
+from geo_diloco.node.folder.rundir import is_held, wait_until_free
 
 if TYPE_CHECKING:
     from geo_diloco.training.distributed.group import NodeQueues
@@ -214,6 +215,13 @@ def leave_with_torchrun() -> None:
         _thread.interrupt_main(signal.SIGTERM)
 
     threading.Thread(target=watch, name="geo_diloco launcher", daemon=True).start()
+
+
+def wait_for_earlier_job(membership: MemberFolder, say: Callable[[str], None]) -> None:
+    """A scheduler restarts a killed torchrun at once, while the member of that job is still leaving."""
+    if is_held(membership.root):
+        say(f"waiting up to {LEAVE_S:.0f} s for this machine's earlier member of {membership.invite.name} to leave")
+        wait_until_free([membership.root], LEAVE_S, lambda: None)
 
 
 def start_learners(config: PeerConfig, on_output: Callable[[str], None], node: TorchrunNode | None) -> PeerProcess:

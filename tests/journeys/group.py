@@ -76,7 +76,8 @@ class GroupRun(Run):
             usual += journey.machine.join_flags
         if name == self.learners[0] and journey.machine.ranks > 1:
             job = f"--nproc-per-node={journey.machine.ranks}", f"--master-port={free_port()}"
-        launcher = ("-c", AGENT, "--master-addr=127.0.0.1", *job) if job else ()
+        forked_ranks = "--no-python", self.python, FORK_CHILDREN  # so that a member's own children are forks too
+        launcher = ("-c", AGENT, "--master-addr=127.0.0.1", *job, *forked_ranks) if job else ()
         self.begin(name, "join", self.invite, *usual, *flags, launcher=launcher)
         self._finished[name] = 0
 

@@ -9,6 +9,10 @@ from tests.journeys.command import STEPS_VARIABLE, limit_training, name_machine
 
 if __name__ == "__main__":
     name_machine()
+    if "RANK" in os.environ:
+        from geo_diloco.node.api import ranks
+
+        ranks.FOLDER_WAIT_S = float("inf")  # so that a needless wait fails the test
     if not sys.argv[1:]:
         limit_training(Path(os.environ[STEPS_VARIABLE]))
     main()

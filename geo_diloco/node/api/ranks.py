@@ -244,7 +244,8 @@ class DistributedPeer(Peer):
 
         if folder is not None:
             check_joinable_folder(RunDir(folder), self._invite.run)
-            wait_until_free([folder, folder / STANDBY_FOLDER], FOLDER_WAIT_S, on_wait)
+            sidecar = [folder / STANDBY_FOLDER] if self.config.can_serve else []  # a member's standby stays there
+            wait_until_free([folder, *sidecar], FOLDER_WAIT_S, on_wait)
         run_dir = hold_slot(self._invite.run, folder and folder.absolute())
         store.set(key, os.fsencode(run_dir.root))  # type: ignore[arg-type]
         return run_dir

@@ -11,13 +11,9 @@ from geo_diloco.runtime.storage.chain import read_log, winning_chain
 from tests.integration.groups.test_group_life import FIRST, base_of, with_machines
 from tests.journeys import checks
 from tests.journeys.group import FinetuneRun
-from tests.support.forks import FORK_CHILDREN, PYTHON
 from tests.support.ports import free_port
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
-
-FORKED_RANKS = "--no-python", PYTHON, FORK_CHILDREN
-"""The last arguments of torchrun, with which a member's own children are forks too."""
 
 
 def commits_of(run):
@@ -71,7 +67,7 @@ def test_a_site_of_two_nodes_takes_over_a_pretraining_run_and_its_extension(tmp_
         run.member_names.append("node")
         flags = "--name", site, "--parallel", "fsdp", "--announce", "127.0.0.1", "--host", "127.0.0.1", "--port", 0
         for node, name in enumerate(run.member_names):
-            job = "--nnodes=2", f"--node-rank={node}", f"--master-port={port}", *FORKED_RANKS
+            job = "--nnodes=2", f"--node-rank={node}", f"--master-port={port}"
             run.start_member(name, *flags, job=job)
         run.wait_waiting([site])
         run.trust(site)
@@ -101,7 +97,7 @@ def test_a_site_of_two_nodes_takes_over_a_pretraining_run_and_its_extension(tmp_
         run.stop_member(site)
         assert run.ended("node") == 0
 
-        run.start_member(site, job=("--nproc-per-node=1", f"--master-port={free_port()}", *FORKED_RANKS))
+        run.start_member(site, job=("--nproc-per-node=1", f"--master-port={free_port()}"))
         run.wait_waiting([site])
         (membership,) = run.state_of(site).glob("memberships/*/")
         assert is_held(membership)
