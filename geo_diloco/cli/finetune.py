@@ -105,10 +105,8 @@ def _run(
 ) -> None:
     from geo_diloco.cli.run_view import RunView
     from geo_diloco.groups.runs.pending import PendingRun
-    from geo_diloco.runtime.discovery.availability import require_dht
 
     assert request.model and request.data
-    require_dht("a fine-tune's founder")
     names = [_short_name(request.model), _short_name(Path(request.data[0]).stem)]
     group = None if choices.group is None else choices.group.name
     pending = PendingRun.of_finetune(request, group, command_of(request, False))

@@ -176,7 +176,8 @@ class Founder(ListeningPeer):
                 cleanup.
             supervisor: Handles `geo-diloco leave` and the resource limits, if given.
         """
-        require_dht("starting a run")
+        if uses_dht(config):
+            require_dht("starting a run")
         with preparing():
             is_new = not (isinstance(source, Path) and source.is_dir())
             if config.backup and is_new:
