@@ -27,6 +27,12 @@ def device_module(device: torch.device | str) -> Any:
     return getattr(torch, device if isinstance(device, str) else device.type)
 
 
+def select_device(device: torch.device) -> None:
+    """Make a GPU this thread's current one. Each thread begins on card 0, and torch would take memory there."""
+    if has_streams(device) and device.index is not None:
+        device_module(device).set_device(device.index)
+
+
 def has_streams(device: torch.device) -> bool:
     """Whether copies can run beside computation."""
     return device.type not in ("cpu", "meta") and hasattr(device_module(device), "Stream")

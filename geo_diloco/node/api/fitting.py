@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any, Final
 
 import torch
@@ -21,11 +22,17 @@ from geo_diloco.node.resources.estimates import (
     workload,
 )
 from geo_diloco.node.resources.fitting import TrainingPlan, fit_learner, smaller_plan
+from geo_diloco.node.resources.preflight import checked_layout
 from geo_diloco.numerics.fragments import Layout
 from geo_diloco.numerics.selfcheck import check_arithmetic, check_kernels
-from geo_diloco.training.devices import cap_allocator
+from geo_diloco.training.devices import cap_allocator, select_device
 from geo_diloco.training.lifecycle.heap import keep_free_memory
 from geo_diloco.training.models.frozen import Placement, Streaming
+
+LARGE_DOWNLOAD_BYTES = 500_000_000
+"""A smaller download is not worth fitting the model twice."""
+RunCheck = Callable[[RunManifest, "PeerFitting"], None]
+"""May raise to refuse a run before its files are downloaded. It is called on a worker thread."""
 
 
 class PeerFitting:
@@ -63,6 +70,13 @@ class PeerFitting:
         """Choose the settings that the user left open, as the built-in learner needs them on this device."""
         self._config_before_fit = self._config_before_fit or self.own_config
         self._adopt(fit_learner(manifest, layout, self.own_config), manifest, layout, world_size)
+
+    def check_before_download(self, manifest: RunManifest) -> None:
+        """Raise what `fit` would raise after a large download."""
+        is_built_in = manifest.script is None and manifest.model.config is not None
+        if is_built_in and sum(each.size for each in manifest.assets) >= LARGE_DOWNLOAD_BYTES:
+            select_device(self.device)
+            fit_learner(manifest, checked_layout(manifest, self.own_config), self.own_config)
 
     def refit(self, manifest: RunManifest, layout: Layout, world_size: int) -> bool:
         """Change the settings to those for a 4-bit base, or else a streamed one. Return False if none is left."""

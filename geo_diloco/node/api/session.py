@@ -9,6 +9,7 @@ from typing import Any
 from geo_diloco.common.observability import EventLog, stderr_log
 from geo_diloco.config import PeerConfig
 from geo_diloco.errors import RefusedError, TransferError, UserError
+from geo_diloco.manifest import RunManifest
 from geo_diloco.node.addresses.settings import uses_dht
 from geo_diloco.node.api.sidecar import Sidecar
 from geo_diloco.node.api.signals import StopSignals
@@ -54,8 +55,8 @@ class PeerSession:
         self.thread = NodeThread("geo_diloco peer")
         self.signals.install()
 
-    def join(self, invite: Invite, config: PeerConfig) -> None:
-        """Block until a peer of the run has supplied its manifest."""
+    def join(self, invite: Invite, config: PeerConfig, accept: Callable[[RunManifest], None] = lambda _: None) -> None:
+        """Block until a peer of the run has supplied its manifest and, unless `accept` raises, its files."""
         if uses_dht(config):
             with self.signals.raising():
                 load_library()
