@@ -9,7 +9,6 @@ from __future__ import annotations
 import dataclasses
 import json
 import os
-import shlex
 import threading
 import time
 from pathlib import Path
@@ -25,7 +24,7 @@ from geo_diloco.cli.options import peer_config, say
 from geo_diloco.cli.runs import OWNER, locate
 from geo_diloco.common.machine_settings import SETTINGS
 from geo_diloco.errors import ConfigError, GeoDilocoError, RunDirError
-from geo_diloco.runtime.discovery.availability import require_dht
+from geo_diloco.system import quote
 
 if TYPE_CHECKING:
     from geo_diloco.config import PeerConfig
@@ -63,7 +62,6 @@ def start(
     This process is the syncer: it merges learners' work and does not train. Add learners with `join`, or lend it a
     group's with --group.
     """
-    require_dht("starting a run")
     settings = peer_config(flags.pop("config"), device=device, **flags)
     source = Path(locate(source, OWNER, takes_invite=False))
     group = _group_for(source, group, detach=detach, has_address=settings.can_serve or as_json or dashboard)
@@ -102,8 +100,8 @@ def extend(
 
     Learners join again with their old invites. For new data, use `init --from` instead.
     """
-    require_dht("extending a run")
     from geo_diloco.node import extend as extend_run
+    from geo_diloco.node.addresses.settings import check_can_found
 
     folder = Path(locate(run, OWNER, takes_invite=False))
     group = _group_for(folder, group, detach=detach, has_address=as_json)
@@ -112,6 +110,8 @@ def extend(
 
         GroupFolder.existing(group)
         _refuse_with_group({"--json": as_json})
+    else:
+        check_can_found(folder, peer_config(None))
     with keep_talking("waiting for the founder to leave") as stop_talking:
 
         def confirm(warning: str) -> bool:
@@ -159,6 +159,9 @@ def _serve(source: Path, settings: PeerConfig, page: Dashboard | None, *, as_jso
             page.watch_on_demand(info.run_dir)
 
     with keep_talking("preparing the run") as stop_talking:
+        from geo_diloco.node.addresses.settings import check_can_found
+
+        check_can_found(source, settings)  # before the slow imports
         from geo_diloco.node import run_founder
 
         raise typer.Exit(run_founder(source, settings, on_ready=on_ready))
@@ -169,7 +172,7 @@ def _warn_if_unreachable(info: FounderInfo) -> None:
 
     if (found := unreachable_finding(info)) is None:
         return
-    start = f"geo-diloco start {shlex.quote(str(info.run_dir))}"
+    start = f"geo-diloco start {quote(str(info.run_dir))}"
     verdict = "nobody outside can" if found.state == "error" else "machines outside this network may not"
     say(
         f"warning ({found.code}): {verdict} reach this founder: {found.detail}. The ways out:\n"
@@ -205,7 +208,7 @@ def _source_to_serve(manifest: Path, run_dir: Path | None) -> Path:
         return run_dir
     difference = "" if origin is None else f" with other settings than {manifest} has"
     raise RunDirError(
-        f"{run_dir} already holds a run{difference}; resume it with `geo-diloco start {shlex.quote(str(run_dir))}`, "
+        f"{run_dir} already holds a run{difference}; resume it with `geo-diloco start {quote(str(run_dir))}`, "
         "or give another --run-dir for a new run"
     )
 
@@ -260,7 +263,7 @@ def restore(
     if as_json:
         say(json.dumps(dataclasses.asdict(result), default=str))
         return
-    folder, when = shlex.quote(str(result.run_dir)), time.strftime("%F %R %Z", time.localtime(result.created_at))
+    folder, when = quote(str(result.run_dir)), time.strftime("%F %R %Z", time.localtime(result.created_at))
     say(f"restored run {result.run} at commit {result.commits}, saved {when}")
     if result.finished:
         say(f"the run is finished; export the model with\n  {_export_command(result.run_dir)}")
@@ -291,7 +294,7 @@ def _print_text(info: FounderInfo) -> None:
     from geo_diloco.runtime.wire.releases import RELAY_SINCE
     from geo_diloco.runtime.wire.urls import is_relayed
 
-    folder = shlex.quote(str(info.run_dir))
+    folder = quote(str(info.run_dir))
     if info.finished is not None:
         say(f"run {info.run} is finished ({info.finished}): this process only informs peers that missed the end")
         say("press Ctrl-C to stop; export the model with")
@@ -310,7 +313,7 @@ def _print_text(info: FounderInfo) -> None:
         say("\njoin from any machine that reaches this one:\n")
     invite = info.learner_invite or info.invite
     if info.own_data == "script":
-        say(f"  GEO_DILOCO_INVITE={shlex.quote(invite)} python YOUR_SCRIPT.py\n")
+        say(f"  GEO_DILOCO_INVITE={quote(invite)} python YOUR_SCRIPT.py\n")
         say("the guide docs/guides/training-scripts.md shows how to adapt your script\n")
     else:
         say(f"  geo-diloco join {invite}{' --data-dir YOUR_DATA' if info.own_data else ''}\n")

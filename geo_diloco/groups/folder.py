@@ -128,8 +128,8 @@ _SIGHTINGS = TypeAdapter(dict[str, MemberSighting])
 
 @contextmanager
 def taking_turns(lock: Path, on_wait: Callable[[], None]) -> Iterator[None]:
-    """Hold a lock file. While another process has it, keep calling `on_wait`."""
-    with lock.open("ab") as file:
+    """Hold a lock file, which its holder may delete. While another process has it, keep calling `on_wait`."""
+    with system.open_file(lock, "a+b") as file:
         while True:
             try:
                 system.lock(file.fileno())
@@ -187,7 +187,7 @@ class GroupFolder:
 
     def read(self) -> GroupRecord:
         try:
-            return GroupRecord.model_validate_json(self._record.read_bytes())
+            return GroupRecord.model_validate_json(system.read_file(self._record))
         except (OSError, ValidationError) as exc:
             remedy = "restore it from a backup, or delete it and create the group again"
             raise RunDirError(f"{self._record} is missing or damaged", remedy=remedy) from exc
@@ -225,7 +225,7 @@ class GroupFolder:
 
     def sightings(self) -> dict[str, MemberSighting]:
         with suppress(OSError, ValidationError):
-            return _SIGHTINGS.validate_json(self._sightings.read_bytes())
+            return _SIGHTINGS.validate_json(system.read_file(self._sightings))
         return {}
 
     def save_sightings(self, sightings: dict[str, MemberSighting]) -> None:

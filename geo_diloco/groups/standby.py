@@ -10,7 +10,6 @@ from geo_diloco.groups.membership import KEPT_DAYS, MemberFolder
 from geo_diloco.groups.process import JoinOrder, LearnerOutcome, PeerProcess
 from geo_diloco.node.api.sidecar import standby_settings
 from geo_diloco.node.folder.rundir import is_held
-from geo_diloco.runtime.discovery.availability import has_dht
 from geo_diloco.runtime.wire.group import Announcement, StandbyState
 
 ATTEMPTS = 3
@@ -24,7 +23,6 @@ class MemberStandby:
         self._membership = membership
         self._config = config
         self._say = say
-        self._is_able = has_dht()  # the systems without it can't host a server
         self._process: PeerProcess | None = None
         self._failures = 0
         self._was_complete = False
@@ -44,8 +42,6 @@ class MemberStandby:
     @property
     def state(self) -> StandbyState:
         process = self._process
-        if not self._is_able:
-            return StandbyState.UNABLE
         if self._failures >= ATTEMPTS:
             return StandbyState.FAILED
         if process is None or not process.run:
@@ -56,7 +52,7 @@ class MemberStandby:
 
     def can_serve(self, announced: Announcement) -> bool:
         has_address = self._config.can_serve or bool(announced.relay)
-        return announced.is_trusted and has_address and self._is_able and self._failures < ATTEMPTS
+        return announced.is_trusted and has_address and self._failures < ATTEMPTS
 
     def forget_failures(self) -> None:
         self._failures = 0

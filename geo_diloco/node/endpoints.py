@@ -8,6 +8,7 @@ from functools import partial
 from typing import Any, Protocol
 
 from geo_diloco.common.description import Description
+from geo_diloco.common.machine_settings import NO_HOST
 from geo_diloco.common.observability import Counters
 from geo_diloco.common.proxies import ConnectError
 from geo_diloco.common.wording import text_of
@@ -180,7 +181,7 @@ class Endpoints:
         host = listen_host(config, self._ctx.identity.peer_id)
         relay = relay_of(config)
         try:
-            bound = await self._server.start(host, port)
+            bound = await self._server.start(host, 0 if config.host == NO_HOST else port)
         except ConfigError:
             is_any_port_fine = relay is not None and "port" not in config.model_fields_set
             if config.port and not is_any_port_fine:

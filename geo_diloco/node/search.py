@@ -27,6 +27,7 @@ from geo_diloco.config import default_root
 from geo_diloco.errors import DirectoryError, RefusedError, RemoteProtocolError, TransferError
 from geo_diloco.manifest import PeerId, RunId
 from geo_diloco.node.addresses.settings import read_ports
+from geo_diloco.node.folder.founding import default_roots
 from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.runtime.bootstrap.fallback import FallbackDirectory, PeerDirectory
 from geo_diloco.runtime.bootstrap.http_directory import HttpDirectory
@@ -89,7 +90,7 @@ def likely_urls(invite: Invite, known: Contacts) -> list[str]:
     """List the contacts, a founder on this machine, and the default port of each host in the invite."""
     urls = [
         *map(url_from_address, (*known.addresses, *invite.contacts)),
-        read_ports(RunDir(default_root(invite.run))).url,
+        *(read_ports(RunDir(root)).url for root in default_roots(invite.run)),
     ]
     urls += [url_from_host(place[0], DEFAULT_HTTP_PORT) for place in map(tcp_of_maddr, invite.bootstraps) if place]
     return [url for url in dict.fromkeys(urls) if url]

@@ -14,13 +14,15 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import BinaryIO, Literal
+from typing import BinaryIO, Literal, TypeVar
 
 if sys.platform == "win32":
     from geo_diloco.system.windows import files as windows
 else:
     import fcntl
     import resource
+
+T = TypeVar("T")
 
 BUSY_S = 5.0
 """How long to wait on Windows for another program to close a file."""
@@ -44,6 +46,12 @@ def open_file(path: Path, mode: Literal["rb", "r+b", "a+b"] = "rb", buffering: i
     if sys.platform == "win32":
         return open(path, mode, buffering, opener=open_descriptor)
     return path.open(mode, buffering)
+
+
+def read_file(path: Path, size: int = -1) -> bytes:
+    """Read up to `size` bytes of a file that someone may be replacing, during which Windows refuses to open it."""
+    with _when_closed(lambda: open_file(path)) as file:
+        return file.read(size)
 
 
 def make_private(path: Path) -> None:
@@ -148,14 +156,13 @@ def remove(path: Path) -> None:
         _when_closed(path.unlink)
 
 
-def _when_closed(operation: Callable[[], object]) -> None:
+def _when_closed(operation: Callable[[], T]) -> T:
     if sys.platform == "win32":
         for _ in range(round(BUSY_S / _RETRY_S)):
             with suppress(PermissionError):
-                operation()
-                return
+                return operation()
             time.sleep(_RETRY_S)
-    operation()
+    return operation()
 
 
 def link_folder(link: Path, folder: Path) -> None:

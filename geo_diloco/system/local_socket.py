@@ -27,8 +27,11 @@ SOCKET_PORT = 1
 
 
 def socket_host(name: str) -> str:
-    """Return the host name that stands for a server without a port. `name` is 32 hexadecimal digits."""
-    return f"{name}.socket.localhost"
+    """Return the host name that stands for a server without a port. `name` is 32 hexadecimal digits.
+
+    On Windows, such a server takes a loopback port after all.
+    """
+    return _LOOPBACK if sys.platform == "win32" else f"{name}.socket.localhost"
 
 
 def socket_name(host: str) -> str:

@@ -1,7 +1,8 @@
-"""Read a TCP connection's progress from the kernel, and name connection errors alike on every system."""
+"""Create an event loop, read a TCP connection's progress, and name connection errors alike on every system."""
 
 from __future__ import annotations
 
+import asyncio
 import errno
 import os
 import socket
@@ -11,6 +12,7 @@ from typing import Protocol
 
 if sys.platform == "win32":
     from geo_diloco.system.windows import sockets as windows
+    from geo_diloco.system.windows.loop import serving_loop
 
 _LINUX_INFO = struct.Struct("=120xQ")
 """`tcpi_bytes_acked` in `struct tcp_info`."""
@@ -32,6 +34,13 @@ class TransportSocket(Protocol):
 
     def fileno(self) -> int: ...
     def getsockopt(self, level: int, option: int, size: int, /) -> bytes: ...
+
+
+def new_event_loop() -> asyncio.AbstractEventLoop:
+    """Return a loop that can host servers."""
+    if sys.platform == "win32":
+        return serving_loop()
+    return asyncio.new_event_loop()
 
 
 def sent_bytes(sock: TransportSocket) -> int | None:

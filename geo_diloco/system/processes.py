@@ -17,6 +17,8 @@ NICE = 19
 IO_LEVEL = 7
 """The I/O priority: the lowest best-effort level, because the idle class could starve the last checkpoint."""
 _QOS_CLASS_UTILITY = 0x11
+_CURRENT_THREAD = ctypes.c_void_p(-2)
+_THREAD_PRIORITY_BELOW_NORMAL = -1
 
 
 def start_detached(command: Sequence[str], **options: Any) -> subprocess.Popen[bytes]:
@@ -61,12 +63,14 @@ def _lower_task(task: int) -> None:
 
 
 def lower_thread_priority(niceness: int) -> None:
-    """Lower the calling thread's priority on Linux and macOS, the systems that can host a server."""
+    """Lower the calling thread's priority. Only Linux takes a `niceness`."""
     with suppress(OSError):
         if sys.platform == "linux":
             os.setpriority(os.PRIO_PROCESS, threading.get_native_id(), niceness)
         elif sys.platform == "darwin":
             ctypes.CDLL(None).pthread_set_qos_class_self_np(_QOS_CLASS_UTILITY, 0)
+        elif sys.platform == "win32":
+            ctypes.WinDLL("kernel32").SetThreadPriority(_CURRENT_THREAD, _THREAD_PRIORITY_BELOW_NORMAL)
 
 
 def mapped_bytes(memory_info: Any) -> int:

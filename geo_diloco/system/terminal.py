@@ -47,6 +47,8 @@ def raise_on_signals() -> None:
         signal.signal(number, _exit_by_signal)
     if signal.getsignal(signal.SIGINT) is not signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
+    if sys.platform == "win32":
+        console.watch()
 
 
 def _exit_by_signal(number: int, frame: FrameType | None) -> None:

@@ -126,7 +126,7 @@ class GroupCrew:
         if seen.state == MemberState.RESTING:
             return f"is resting ({seen.detail})"
         if seen.standby == StandbyState.UNABLE:
-            return "needs geo-diloco 0.13.0 or newer, on Linux or macOS"
+            return "needs a newer geo-diloco"
         if not (seen.has_address or self._host.has_relay):
             return "must join with --announce or --relay, since this group has no relay"
         return "could not stand by, and its terminal says why" if seen.standby == StandbyState.FAILED else ""

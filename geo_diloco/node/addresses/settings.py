@@ -7,6 +7,7 @@ import json
 import socket
 from collections.abc import Sequence
 from dataclasses import dataclass
+from pathlib import Path
 
 from yarl import URL
 
@@ -14,13 +15,15 @@ from geo_diloco.common.machine_settings import NO_HOST, SETTINGS
 from geo_diloco.common.relay_address import RelayAddress
 from geo_diloco.config import PeerConfig, is_loopback, peer_config_from, split_announce
 from geo_diloco.errors import ConfigError
+from geo_diloco.manifest import RunManifest
 from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.runtime.discovery.addresses import WILDCARD_HOSTS, DirectoryAddresses, listen_maddrs
+from geo_diloco.runtime.discovery.availability import has_dht, missing_dht_error
 from geo_diloco.runtime.discovery.records import maddr_of, tcp_of_maddr
 from geo_diloco.runtime.storage.disk import atomic_write
 from geo_diloco.runtime.transfer.context import TransferContext, make_transfer_context
 from geo_diloco.runtime.wire.urls import host_port, is_address, is_private, pinned, route_of, url_from_host
-from geo_diloco.system.local_socket import SOCKET_PORT, socket_host, socket_name
+from geo_diloco.system.local_socket import socket_host, socket_name
 
 
 def relay_of(config: PeerConfig) -> RelayAddress | None:
@@ -49,7 +52,7 @@ def http_address(config: PeerConfig, bound_port: int, peer: str = "") -> str:
     if config.host == NO_HOST and config.announce:
         raise ConfigError("--announce needs a port, and this peer has --host none; add --host 0.0.0.0")
     if config.host == NO_HOST:
-        return host_port(listen_host(config, peer), SOCKET_PORT)
+        return host_port(listen_host(config, peer), bound_port)
     if config.announce.startswith("https://"):
         with contextlib.suppress(ValueError):
             if is_address(origin := str(URL(config.announce))):  # normalized as in the credentials that name it
@@ -129,18 +132,32 @@ A run that is resumed by its folder alone then has the same addresses, limits an
 
 def with_stored_settings(run_dir: RunDir, config: PeerConfig) -> PeerConfig:
     """Fill unset settings from the previous start, and store the result. Raises ConfigError if the file is invalid."""
-    stored: dict[str, object] = {}
-    with contextlib.suppress(OSError):
-        try:
-            stored = dict(json.loads(run_dir.addresses.read_bytes()))
-        except (ValueError, TypeError) as exc:
-            raise ConfigError(f"{run_dir.addresses} is damaged: {exc}; remove it and give the addresses again") from exc
+    stored = _stored_settings(run_dir)
     given = {key: getattr(config, key) for key in STORED_SETTINGS if key in config.model_fields_set}
     replaced = ("announce", "dht_announce") if config.relay else ("relay",) if config.announce else ()
     merged = {key: value for key, value in stored.items() if key in STORED_SETTINGS and key not in replaced} | given
     atomic_write(run_dir.addresses, json.dumps(merged, indent=1).encode(), mode=0o600 if merged.get("relay") else 0o644)
     settings = {key: getattr(config, key) for key in config.model_fields_set} | merged
     return peer_config_from(settings)
+
+
+def check_can_found(source: Path | RunManifest, config: PeerConfig) -> None:
+    """Raise DirectoryError if the founder of a new run, or of that in a folder, would use a DHT that is missing."""
+    if has_dht() or not uses_dht(config):
+        return
+    stored = _stored_settings(RunDir(source)) if isinstance(source, Path) else {}
+    if "dht_host" in config.model_fields_set or stored.get("dht_host") != NO_HOST:
+        alternative = "use --group, do without discovery by setting GEO_DILOCO_DHT_HOST=none"
+        raise missing_dht_error("starting a run without a group", alternative=alternative)
+
+
+def _stored_settings(run_dir: RunDir) -> dict[str, object]:
+    try:
+        return dict(json.loads(run_dir.addresses.read_bytes()))
+    except OSError:
+        return {}
+    except (ValueError, TypeError) as exc:
+        raise ConfigError(f"{run_dir.addresses} is damaged: {exc}; remove it and give the addresses again") from exc
 
 
 @dataclass(frozen=True, kw_only=True)

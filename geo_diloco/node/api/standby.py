@@ -56,9 +56,9 @@ class Standby(ListeningPeer):
 
         `accept` gets the manifest before any data is read, and may raise to refuse the run.
         """
-        require_dht_for_standby()
-        with preparing():
-            if uses_dht(config):
+        if uses_dht(config):
+            require_dht_for_standby()
+            with preparing():
                 load_library()
         self._held = hold_slot(invite.run, config.run_dir, is_standby=True)
         self._log = stderr_log(self._held.log, level=config.log_level, keep_history=keeps_history(config))

@@ -17,6 +17,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 
 from geo_diloco.errors import SlowError, UserError
+from geo_diloco.system.network import new_event_loop
 
 T = TypeVar("T")
 
@@ -30,7 +31,7 @@ class NodeThread:
     """A running event loop in a daemon thread."""
 
     def __init__(self, name: str) -> None:
-        self.loop = asyncio.new_event_loop()
+        self.loop = new_event_loop()
         self._background: list[asyncio.Task[None]] = []
         self._switch_before = sys.getswitchinterval()
         sys.setswitchinterval(min(SWITCH_S, self._switch_before))

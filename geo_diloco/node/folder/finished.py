@@ -9,11 +9,11 @@ from dataclasses import asdict
 
 from geo_diloco.common.observability import EventLog
 from geo_diloco.common.wording import text_of
-from geo_diloco.config import default_root
 from geo_diloco.errors import RunDirError
 from geo_diloco.manifest import Digest, RunId, ScriptSpec, Seq, run_id_from_bytes
 from geo_diloco.node.folder.corpus_summary import read_summary
 from geo_diloco.node.folder.evaluators import newest_evaluators
+from geo_diloco.node.folder.founding import default_roots
 from geo_diloco.node.folder.registry import known_folders
 from geo_diloco.node.folder.rundir import STANDBY_FOLDER, RunDir, export_command, read_manifest
 from geo_diloco.node.folder.samples import read_samples
@@ -43,9 +43,9 @@ _MEASURED = ("heldout_sources", "metrics", "prompts", "answers", "training", "se
 
 def folders_of(run: RunId) -> list[RunDir]:
     """Return a run's folders in this user's state directory: the founder's, the peers' and their standbys'."""
-    root = default_root(run)
-    peers = sorted(root.glob("peer-*"))
-    found = [root, *peers, *(peer / STANDBY_FOLDER for peer in peers)]
+    roots = default_roots(run)
+    peers = sorted(peer for root in roots for peer in root.glob("peer-*"))
+    found = [*roots, *peers, *(peer / STANDBY_FOLDER for peer in peers)]
     return [RunDir(each) for each in found if each.is_dir()]
 
 

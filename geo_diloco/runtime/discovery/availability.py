@@ -1,4 +1,4 @@
-"""Tell whether this machine can use the DHT. Peers that only dial out work without it; peers that serve do not."""
+"""Tell whether this machine can use the DHT. Groups, `finetune` and peers that only dial out work without it."""
 
 from __future__ import annotations
 
@@ -38,4 +38,4 @@ def require_dht(what: str, *, alternative: str = "") -> None:
 
 def require_dht_for_standby() -> None:
     """Raise DirectoryError if this machine has no DHT in which a standby could publish its address."""
-    require_dht("a standby", alternative="join without --announce and --relay")
+    require_dht("a standby outside a group", alternative="join without --announce and --relay")

@@ -12,6 +12,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
 
+from geo_diloco import system
 from geo_diloco.errors import RemoteProtocolError
 from geo_diloco.runtime.discovery.records import tcp_of_maddr
 from geo_diloco.runtime.storage.disk import atomic_write
@@ -68,8 +69,7 @@ def contacts_from_json(body: bytes) -> Contacts:
 def read_contacts(path: Path) -> Contacts:
     """Read a contacts file, or return empty contacts if it is missing. Raises RemoteProtocolError or OSError."""
     try:
-        with path.open("rb") as file:
-            return contacts_from_json(file.read(CONTACTS_BYTES_MAX + 1))
+        return contacts_from_json(system.read_file(path, CONTACTS_BYTES_MAX + 1))
     except FileNotFoundError:
         return Contacts()
 

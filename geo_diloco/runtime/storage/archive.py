@@ -170,7 +170,7 @@ class SnapshotArchive:
         kept = thinned(records, count)
         for record in records:
             if record not in kept:
-                (self.root / str(record.commit) / RECORD_FILE).unlink()
+                system.remove(self.root / str(record.commit) / RECORD_FILE)
         for folder in self.root.glob("*"):
             if folder.name.isdecimal() and not (folder / RECORD_FILE).exists():
                 shutil.rmtree(folder, ignore_errors=True)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from pathlib import Path
 
+from geo_diloco import system
 from geo_diloco.errors import RemoteProtocolError, RunDirError
 from geo_diloco.manifest import RunManifest
 from geo_diloco.protocol.access import first_policy
@@ -27,8 +28,7 @@ class PolicyStore:
         """Callbacks that run after each change of policy."""
         if self._path is not None and self._path.exists():
             try:
-                with self._path.open("rb") as file:
-                    self.offer(file.read(LINE_BYTES_MAX).decode())
+                self.offer(system.read_file(self._path, LINE_BYTES_MAX).decode())
             except (OSError, UnicodeDecodeError, RemoteProtocolError) as exc:
                 raise RunDirError(
                     f"{self._path} is unreadable: {exc}; remove it, and the run's other peers will supply it again"

@@ -169,6 +169,8 @@ async def _fetch(target: StatusTarget) -> dict[str, Any]:
         if ended is None and not target.has_given_contacts:
             await asyncio.to_thread(_check_founder_runs, finder, local)
         try:
+            if not (can_look_up or urls):
+                raise no_directory_error()
             return await (_keep_searching(finder, known) if can_look_up else _from_contacts(finder, []))
         except DirectoryError as exc:
             if ended is not None:
@@ -217,7 +219,7 @@ async def _from_contacts(finder: PeerFinder, standbys: list[dict[str, Any]]) -> 
     """Give the known addresses more time, and return the syncer's status or else a standby's."""
     with suppress(TimeoutError):
         async with asyncio.timeout(WITH_STANDBY_S if standbys else LIMIT_S):
-            if syncer := await finder.first(partial(_if_syncer, standbys)):
+            if syncer := await _ask_until_answered(finder, standbys):
                 return syncer
     if standbys:
         return standbys[0]

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import json
 import shutil
-import tempfile
 import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
@@ -25,9 +24,10 @@ from geo_diloco.errors import ConfigError, DataError, LayoutError, ModelError
 from geo_diloco.manifest import ModelSpec, RunManifest
 from geo_diloco.numerics.fragments import Layout, named_trainable, scatter_
 from geo_diloco.numerics.parameters import plain_buffers, plain_name
+from geo_diloco.system.temporary import temporary_folder
 from geo_diloco.training.chat.modelfile import modelfile_text
-from geo_diloco.training.chat.prompting import NO_THINKING, Prompting
-from geo_diloco.training.chat.template import read_templates
+from geo_diloco.training.chat.prompting import Prompting
+from geo_diloco.training.chat.template import exported_template, read_templates
 from geo_diloco.training.models.base_files import CONFIG, replace_template, write_config, write_tokenizer_files
 from geo_diloco.training.models.builder import GENERATION_CONFIG, build_model, has_base, load_lora_base, make_config
 from geo_diloco.training.models.card import BUFFERS_FILE, GENERATION_FILE, model_card
@@ -67,8 +67,8 @@ def staged_folder(to_dir: Path) -> Iterator[Path]:
         if to_dir.exists() and (not to_dir.is_dir() or any(to_dir.iterdir())):
             raise ConfigError(f"--to {to_dir}: already there and not an empty folder; name a new one")
         nearest = next(path for path in (to_dir, *to_dir.absolute().parents) if path.exists())
-        with tempfile.TemporaryDirectory(prefix=".export-", dir=nearest) as scratch:
-            draft = Path(scratch, "model")
+        with temporary_folder(".export-", nearest) as scratch:
+            draft = scratch / "model"
             draft.mkdir()
             yield draft
             if nearest == to_dir:  # a mount point or a working directory can't be replaced
@@ -140,8 +140,8 @@ def write_model(
         _write_script_settings(script, manifest.model, assets, folder)
     if is_pretrained and not is_adapter and assets is not None:
         _write_modelfile(manifest, model, assets, folder, Prompting.of_facts(described))
-    if assets is not None and Prompting.of_facts(described).enable_thinking is False:
-        _default_to_no_thinking(assets, folder)
+    if assets is not None and (thinks := Prompting.of_facts(described).enable_thinking) is not None:
+        _set_default_of_thinking(assets, folder, enable_thinking=thinks)
     if spec.revision is not None:
         described |= {"base_model": spec.pretrained, "base_revision": spec.revision}
     if spec.factory is not None:
@@ -201,11 +201,10 @@ def _may_chat(manifest: RunManifest) -> bool:
     return manifest.data.chat is not None or (lora is not None and lora.adapter is not None)
 
 
-def _default_to_no_thinking(assets: Path, folder: Path) -> None:
-    """Tools that know nothing of the training, such as `pipeline`, would otherwise show an empty block of reasoning."""
+def _set_default_of_thinking(assets: Path, folder: Path, *, enable_thinking: bool) -> None:
     templates = read_templates(assets / "tokenizer")
     if templates.keys() == {"default"}:
-        replace_template(NO_THINKING + templates["default"].removeprefix(NO_THINKING), folder)
+        replace_template(exported_template(templates["default"], enable_thinking=enable_thinking), folder)
 
 
 def _write_modelfile(manifest: RunManifest, model: Any, assets: Path, folder: Path, prompting: Prompting) -> None:

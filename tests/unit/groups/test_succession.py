@@ -52,7 +52,7 @@ def test_the_owner_waits_for_as_long_as_the_work_at_stake_is_worth(ada, bob, beh
     ("seen", "has_relay", "expected"),
     [
         (OFFLINE, True, "is offline"),
-        (online(standby=StandbyState.UNABLE), True, "needs geo-diloco 0.13.0"),
+        (online(standby=StandbyState.UNABLE), True, "needs a newer geo-diloco"),
         (online(), False, "must join with --announce or --relay"),
         (online(has_address=True), False, ""),
         (online(), True, ""),

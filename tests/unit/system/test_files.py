@@ -18,6 +18,7 @@ from geo_diloco.runtime.storage.store import BlobStore
 from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.system import files
 from tests.support.systems import is_private, unix_only, windows_only
+from tests.support.waiting import wait_until
 
 AWKWARD = b"a\nb\r\n\x1a"
 """Text mode on Windows changes the line ends, and takes the last byte for the end of the file."""
@@ -155,3 +156,30 @@ def test_macos_flushes_the_drive_where_it_can_and_reports_a_failure(monkeypatch)
     with pytest.raises(OSError, match="failed"):
         system.sync(0)
     assert calls == ["full", "full", "plain", "full"]
+
+
+MAPS_A_TEMPORARY_FILE = """
+import mmap, sys
+from geo_diloco.system.temporary import temporary_folder
+with temporary_folder("\\u03b1-", sys.argv[1]) as folder:
+    (folder / "weights").write_bytes(b"x")
+    with (folder / "weights").open("rb") as file:
+        pages = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
+"""
+
+
+def test_a_temporary_folder_with_a_mapped_file_is_deleted(tmp_path):
+    ran = subprocess.run([sys.executable, "-c", MAPS_A_TEMPORARY_FILE, tmp_path], input=b"", capture_output=True)
+    assert (ran.returncode, ran.stderr) == (0, b"")
+    wait_until(lambda: not os.listdir(tmp_path), "the folder to be deleted")
+
+
+@windows_only
+def test_a_reader_waits_while_its_file_is_being_replaced(tmp_path, monkeypatch):
+    import _winapi
+
+    path = tmp_path / "record"
+    path.write_bytes(AWKWARD)
+    exclusive = _winapi.CreateFile(str(path), _winapi.GENERIC_READ, 0, 0, _winapi.OPEN_EXISTING, 0, 0)
+    monkeypatch.setattr(files, "time", SimpleNamespace(sleep=lambda _: _winapi.CloseHandle(exclusive)))
+    assert system.read_file(path) == AWKWARD

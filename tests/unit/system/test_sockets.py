@@ -11,7 +11,7 @@ import pytest
 
 from geo_diloco.node.control.channel import CommandServer, PeerState, send_request, sockets_of
 from geo_diloco.system import local_socket, network
-from tests.support.systems import IS_WINE, is_private
+from tests.support.systems import IS_WINE, is_private, windows_only
 
 RUN = "ab" * 20
 
@@ -65,3 +65,28 @@ def test_the_kernel_counts_a_connections_progress():
         accepted.sendall(accepted.recv(1000))
         client.recv(1000)
         assert network.sent_bytes(client) == (None if IS_WINE else pytest.approx(1000, abs=200))
+
+
+@windows_only
+def test_a_server_outlives_a_client_that_was_lost_before_it_was_accepted(monkeypatch):
+    accept = asyncio.IocpProactor.accept
+
+    def lose_one(proactor, listener):
+        monkeypatch.setattr(asyncio.IocpProactor, "accept", accept)
+        lost = asyncio.Future()
+        lost.set_exception(OSError(None, "The specified network name is no longer available", None, 64))
+        return lost
+
+    def greet(reader, writer):
+        writer.write(b"hello")
+        writer.close()
+
+    async def ask():
+        async with await asyncio.start_server(greet, "127.0.0.1", 0) as listener:
+            reader, writer = await asyncio.open_connection(*listener.sockets[0].getsockname())
+            with closing(writer):
+                return await reader.read()
+
+    monkeypatch.setattr(asyncio.IocpProactor, "accept", lose_one)
+    with asyncio.Runner(loop_factory=network.new_event_loop) as runner:
+        assert runner.run(ask()) == b"hello"

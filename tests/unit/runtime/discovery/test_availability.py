@@ -15,8 +15,11 @@ from geo_diloco.config import PeerConfig
 from geo_diloco.errors import DirectoryError
 from geo_diloco.manifest import RunId
 from geo_diloco.node import run_standby
+from geo_diloco.node.addresses.settings import check_can_found, with_stored_settings
+from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.runtime.discovery import availability
 from geo_diloco.runtime.wire.invite import Invite
+from geo_diloco.tools.admin import status
 from geo_diloco.tools.doctor.diagnose import check_network
 from geo_diloco.tools.doctor.probes import Prober
 from tests.support.ports import free_port
@@ -52,7 +55,7 @@ def call(command: str, invite: Invite = DHT_ONLY) -> None:
 @pytest.mark.parametrize(
     "command",
     [
-        *("start run.toml", "extend --set tokens=1", "bootstrap", "demo", "join INVITE --announce 127.0.0.1"),
+        *("start .", "extend . --set tokens=1", "bootstrap", "demo", "join INVITE --announce 127.0.0.1"),
         *(f"bench {name}" for name in BENCHMARKS),
     ],
 )
@@ -61,6 +64,15 @@ def test_a_command_that_needs_the_dht_refuses_before_it_writes(command, is_suppo
     with pytest.raises(DirectoryError, match=remedy):
         call(command)
     assert not any(tmp_path.iterdir())
+
+
+def test_a_run_that_was_founded_without_the_dht_resumes_without_it(tmp_path):
+    without = PeerConfig(dht_host="none")
+    check_can_found(tmp_path / "run.toml", without)
+    with_stored_settings(RunDir(tmp_path), without)
+    check_can_found(tmp_path, PeerConfig())
+    with pytest.raises(DirectoryError):
+        check_can_found(tmp_path, PeerConfig(dht_host="0.0.0.0"))
 
 
 def test_a_script_cannot_serve(tmp_path):
@@ -78,7 +90,8 @@ def test_an_invite_with_only_dht_addresses_needs_a_contact(command):
         call(command)
 
 
-def test_status_blames_the_dead_contact_and_no_bootstrap():
+def test_status_blames_the_dead_contact_and_no_bootstrap(monkeypatch):
+    monkeypatch.setattr(status, "LIMIT_S", 0.1)
     address = f"127.0.0.1:{free_port()}"
     with pytest.raises(DirectoryError, match=f"no status of run [ab]+: .*{address}"):
         call("status INVITE", replace(DHT_ONLY, contacts=(address,)))

@@ -66,7 +66,9 @@ def test_follower_or_peer_of_another_run_does_not_end_the_search(
         ask(tmp_path, monkeypatch, lambda port: [setattr(port, key, value) for key, value in change.items()] and None)
 
 
-def test_known_addresses_are_asked_again_while_the_directory_has_nothing(tmp_path, monkeypatch):
+@pytest.mark.parametrize("has_dht", [True, False])
+def test_known_addresses_are_asked_again_while_the_directory_has_nothing(has_dht, tmp_path, monkeypatch):
+    monkeypatch.setattr(search, "has_dht", lambda: has_dht)
     first = locate.PeerFinder.first
     attempts = []
 
