@@ -90,6 +90,9 @@ class OwnLearner:
     def close(self) -> None:
         self._process.close()
 
+    def kill(self) -> None:
+        self._process.kill()
+
 
 class GroupCrew:
     """Gives each member its own invites to one run, revokes them with its rights, and records what it contributes."""
