@@ -61,8 +61,8 @@ def finetune(
 ) -> None:
     """Fine-tune a model, save it, and say whether to keep it.
 
-    Without --group, this trains on this machine alone, and opens no port. After Ctrl-C or a crash, the same command
-    resumes. It also rejoins a run that a group has gone on with, or collects its model.
+    Without --group, this trains on this machine alone, which no other can reach. After Ctrl-C or a crash, the same
+    command resumes. It also rejoins a run that a group has gone on with, or collects its model.
     """
     from geo_diloco.config import peer_config_from
     from geo_diloco.groups.folder import GroupFolder

@@ -13,7 +13,7 @@ from geo_diloco.common.observability import EventLog
 from geo_diloco.config import PeerConfig
 from geo_diloco.errors import SlowError
 from geo_diloco.manifest import RunManifest
-from geo_diloco.node.addresses.settings import uses_dht, with_stored_settings
+from geo_diloco.node.addresses.settings import check_can_found, uses_dht, with_stored_settings
 from geo_diloco.node.api.metrics import serve_metrics
 from geo_diloco.node.api.thread import NodeThread
 from geo_diloco.node.backup.repository import BackupRepository
@@ -25,7 +25,6 @@ from geo_diloco.node.folder.rundir import disk_failures
 from geo_diloco.node.roles.listening import ListeningLauncher, ListeningNode
 from geo_diloco.node.startup.found import FounderInfo, discard_if_never_founded, prepare_founder
 from geo_diloco.node.startup.relay import check_relay
-from geo_diloco.runtime.discovery.availability import require_dht
 from geo_diloco.runtime.discovery.dht import load_library
 
 __all__ = ["Founder", "FounderInfo", "ListeningPeer"]
@@ -176,8 +175,7 @@ class Founder(ListeningPeer):
                 cleanup.
             supervisor: Handles `geo-diloco leave` and the resource limits, if given.
         """
-        if uses_dht(config):
-            require_dht("starting a run")
+        check_can_found(source, config)
         with preparing():
             is_new = not (isinstance(source, Path) and source.is_dir())
             if config.backup and is_new:

@@ -23,7 +23,6 @@ from geo_diloco.common.observability import EventLog, stderr_log
 from geo_diloco.config import (
     PeerConfig,
     changed_manifest,
-    default_root,
     is_loopback,
     load_manifest,
     manifest_from_bytes,
@@ -34,6 +33,7 @@ from geo_diloco.node.addresses.invites import lan_addresses, reachable_maddrs, s
 from geo_diloco.node.addresses.settings import bootstraps_of, relay_of
 from geo_diloco.node.context import NodeContext
 from geo_diloco.node.folder.credentials import write_invite, write_owner_invites
+from geo_diloco.node.folder.founding import default_roots, draft_folder, settle_draft
 from geo_diloco.node.folder.rundir import RunDir, disk_failures, hold, joined_snapshot, origin_digest, read_manifest
 from geo_diloco.node.handlers.elector import read_vote_record
 from geo_diloco.node.resources.disk import keeps_history
@@ -118,7 +118,7 @@ def _check_can_resume(folder: RunDir) -> None:
 
 def _create_run(manifest: RunManifest, config: PeerConfig, *, quiet: bool) -> NodeContext:
     """Create a new run's folder. A default folder is named last, because the run id depends on its contents."""
-    root = config.run_dir or _draft_folder()
+    root = config.run_dir or draft_folder()
     is_new = not os.path.lexists(root)
     run_dir = hold(root)
     try:
@@ -129,7 +129,7 @@ def _create_run(manifest: RunManifest, config: PeerConfig, *, quiet: bool) -> No
             atomic_write(run_dir.origin, origin_digest(manifest))
             manifest, model, layout, allocated = _complete_manifest(manifest, run_dir, config)
             if config.run_dir is None:
-                run_dir.root = root.rename(default_root(manifest.run_id()))
+                run_dir.root = settle_draft(root, manifest.run_id())
             run_dir.lock_identity(manifest.founder)
             ctx = _open_context(run_dir, manifest, layout, config, quiet=quiet)
             map_state_if_needed(ctx, allocated_bytes=allocated)
@@ -150,17 +150,6 @@ def _is_exposed(config: PeerConfig) -> bool:
     """Return whether other machines can reach this peer, directly or through a tunnel or a relay."""
     relay = relay_of(config)
     return not all(is_loopback(each) for each in (config.host, config.announce, relay and relay.endpoint) if each)
-
-
-def _draft_folder() -> Path:
-    """Return a new folder name, and remove the drafts of killed processes: each can hold a copy of a corpus."""
-    draft = default_root(RunId(f".founding-{secrets.token_hex(8)}"))
-    for assets in draft.parent.glob(".founding-*/assets"):
-        with contextlib.suppress(RunDirError):
-            abandoned = hold(assets.parent)
-            shutil.rmtree(abandoned.root, ignore_errors=True)
-            abandoned.release()
-    return draft
 
 
 def _complete_manifest(
@@ -223,8 +212,9 @@ def discard_if_never_founded(ctx: NodeContext) -> None:
     """Clean up after a start that failed before the first entry: remove the manifest, and a default folder entirely."""
     if ctx.chain.num_entries or ctx.loaded is not None:
         return
+    for root in default_roots(ctx.run):
+        shutil.rmtree(root, ignore_errors=True)
     ctx.run_dir.manifest.unlink(missing_ok=True)
-    shutil.rmtree(default_root(ctx.run), ignore_errors=True)
 
 
 def _resume(run_dir: RunDir, config: PeerConfig, *, quiet: bool) -> NodeContext:
