@@ -42,6 +42,8 @@ class JoinOrder:
     invite: str
     run_dir: Path
     keeps_bases: bool = False
+    download_limit: int | None = None
+    """The most bytes that the run's files may have."""
     settings: dict[str, Any] = field(default_factory=dict)
     """Those that were not known when the process began."""
 

@@ -10,6 +10,7 @@ A different wire version, layout or run is an error that names the difference.
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -189,9 +190,17 @@ class JoinContext:
 
 
 async def enter(
-    invite: Invite, run_dir: RunDir, config: PeerConfig, log: EventLog, *, serves: bool = True
+    invite: Invite,
+    run_dir: RunDir,
+    config: PeerConfig,
+    log: EventLog,
+    *,
+    serves: bool = True,
+    accept: Callable[[RunManifest], None] = lambda manifest: None,
 ) -> JoinContext:
     """Find a peer of the run, and fetch the manifest and its assets. Retries indefinitely and logs why it waits.
+
+    `accept` may raise to refuse the run before anything is downloaded.
 
     Raises RefusedError if this release can't take part in the run, DirectoryError if the DHT daemon can't be started
     or there is nobody to ask, and RunOverError if no peer is found and the run is known to be finished.
@@ -229,6 +238,7 @@ async def enter(
             await _find_run_or_its_end(join, serves=serves)
             save_credential(run_dir, join.principal)
             register_folder(run_dir.root)
+            await asyncio.to_thread(accept, join.manifest)
             check_download(
                 "the run's files", sum(asset.size for asset in join.manifest.assets), max_disk=config.max_disk
             )
