@@ -4,26 +4,21 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Mapping, Sequence
-from contextlib import closing, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 from pydantic import BaseModel, ConfigDict, field_validator
 
-from geo_diloco.errors import DataError
 from geo_diloco.manifest import DataSpec, RowSpec
 from geo_diloco.manifest.templates import parse_template
-from geo_diloco.training.chat.sandbox import Renderer
-from geo_diloco.training.chat.template import read_templates
+from geo_diloco.training.chat.template import can_switch_thinking, read_templates
 from geo_diloco.training.data.chunks import decode_chunk
 from geo_diloco.training.data.sources import Conversation
 from geo_diloco.training.models.tokenizer_files import load_tokenizer
 
 SAMPLED_CHUNKS = 8
 """How much of a source is searched for reasoning, once its system turns are known to differ."""
-NO_THINKING = "{%- set enable_thinking = enable_thinking | default(false) %}\n"
-_EXCHANGE = b'{"messages": [{"role": "user", "content": "Ask7"}, {"role": "assistant", "content": "Say8"}]}'
 
 
 class Prompting(BaseModel):
@@ -134,16 +129,7 @@ def _reasons(message: Mapping[str, Any]) -> bool:
 
 def _thinking_switch(tokenizer_folder: Path, *, has_reasoning: bool) -> bool | None:
     """Return the value of `enable_thinking`, or None if it would change text that was trained without it."""
-    templates = read_templates(tokenizer_folder)
-    if "enable_thinking" not in templates["default"]:
+    template = read_templates(tokenizer_folder)["default"]
+    if "enable_thinking" not in template:  # spares loading the tokenizer
         return None
-    variables = load_tokenizer(tokenizer_folder).special_tokens_map
-
-    def rendered(**switch: bool) -> object:
-        with closing(Renderer(templates, variables | switch)) as renderer:
-            return renderer.render([_EXCHANGE])[0].get("text")
-
-    with suppress(DataError):  # a template may refuse the value
-        if rendered() == rendered(enable_thinking=has_reasoning):
-            return has_reasoning
-    return None
+    return has_reasoning if can_switch_thinking(template, load_tokenizer(tokenizer_folder), to=has_reasoning) else None

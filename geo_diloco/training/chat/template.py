@@ -5,37 +5,66 @@ from __future__ import annotations
 import os
 import shutil
 from collections.abc import Callable
+from contextlib import closing, suppress
 from importlib import resources
 from pathlib import Path
 from typing import Any
 
 from geo_diloco.errors import DataError
+from geo_diloco.training.chat.sandbox import Renderer
+from geo_diloco.training.chat.worker import EMPTY_BLOCK_IN_PROMPT
 
 BUILT_IN = ("plain", "chatml")
 CHATML_TOKENS = ("<|im_start|>", "<|im_end|>")
 TEMPLATE_BYTES_MAX = 1 << 20
+NO_THINKING = "{%- set enable_thinking = enable_thinking | default(false) %}\n"
+_EXCHANGE = b'{"messages": [{"role": "user", "content": "Ask7"}, {"role": "assistant", "content": "Say8"}]}'
 _FILES = {"default": "chat_template.jinja", "tool_use": "additional_chat_templates/tool_use.jinja"}
 _CHOICES = '"plain", "chatml" or a Jinja file'
 
 
 def install_template(name: str | None, folder: Path, tokenizer: Any, note: Callable[[str], None]) -> str | None:
     """Write the template `name` into a tokenizer's folder. Return its name, or None for the tokenizer's own."""
-    if name is None and (folder / _FILES["default"]).exists():
-        return None
-    if name is None:
+    path = folder / _FILES["default"]
+    if name is None and not path.exists():
         name = BUILT_IN[0]
         note(
             f'the tokenizer has no chat template, so the run and its export use "plain" (User: ... Assistant: ...); '
             f"data.chat.template (--chat-template) takes {_CHOICES}"
         )
-    text = _template_text(name, tokenizer)
-    shutil.rmtree((folder / _FILES["tool_use"]).parent, ignore_errors=True)
-    (folder / _FILES["default"]).write_bytes(text.encode())
+    if name is not None:
+        path.write_bytes(_template_text(name, tokenizer).encode())
+        shutil.rmtree((folder / _FILES["tool_use"]).parent, ignore_errors=True)
+    template = _as_published(read_templates(folder)["default"])
+    if can_switch_thinking(template, tokenizer, to=False):
+        path.write_bytes((EMPTY_BLOCK_IN_PROMPT + template).encode())
     return name
 
 
+def can_switch_thinking(template: str, tokenizer: Any, *, to: bool) -> bool:
+    """Return whether the template takes this value of `enable_thinking`, and keeps the text that is trained."""
+
+    def rendered(**switch: bool) -> object:
+        with closing(Renderer({"default": template}, tokenizer.special_tokens_map | switch)) as renderer:
+            return renderer.render([_EXCHANGE])[0].get("text")
+
+    with suppress(DataError):  # a template may refuse the value
+        return "enable_thinking" in template and rendered() == rendered(enable_thinking=to)
+    return False
+
+
+def exported_template(template: str, *, enable_thinking: bool) -> str:
+    """Return a run's template for tools that know nothing of the training, such as `pipeline`."""
+    return NO_THINKING * (not enable_thinking) + _as_published(template)
+
+
+def _as_published(template: str) -> str:
+    """Remove the line that a run or an export has added."""
+    return template.removeprefix(EMPTY_BLOCK_IN_PROMPT).removeprefix(NO_THINKING)
+
+
 def chosen_templates(name: str | None, folder: Path, tokenizer: Any) -> dict[str, str]:
-    """Return what `read_templates` will once the template `name` is installed."""
+    """Return the templates that `name` selects, without installing them."""
     if name is None and (folder / _FILES["default"]).exists():
         return read_templates(folder)
     return {"default": _template_text(name or BUILT_IN[0], tokenizer)}

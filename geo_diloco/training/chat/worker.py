@@ -29,6 +29,13 @@ TODAY = datetime.datetime(2024, 7, 26)
 OUTPUT_CHARACTERS = 1 << 20
 OUTPUT_FACTOR = 16
 """Limits a rendered conversation to this many times its input's length, plus `OUTPUT_CHARACTERS`."""
+EMPTY_BLOCK_IN_PROMPT = (
+    "{%- if add_generation_prompt %}{%- set enable_thinking = enable_thinking | default(false) %}{%- endif %}\n"
+)
+"""The first line of a run's template, if an empty block of reasoning is not trained.
+
+Older peers would refuse a new field in the manifest. They run this line, and so take the block for the answer's header.
+"""
 
 Message = dict[str, Any]
 Span = tuple[int, int]
@@ -152,12 +159,14 @@ class ChatTemplate:
         environment.filters["tojson"] = _to_json
         environment.globals.update(raise_exception=_raise_exception, strftime_now=_strftime_now)
         del environment.filters["random"], environment.globals["lipsum"]
-        tree = environment.parse(source)
+        tree = environment.parse(source.removeprefix(EMPTY_BLOCK_IN_PROMPT))
         _instrument(tree)
         tree.set_environment(environment)
         self._template, self._variables = environment.from_string(tree), variables
         self._limit = OUTPUT_CHARACTERS
         self._learn_format()
+        self._empty_block = self._last_header(enable_thinking=False) if source.startswith(EMPTY_BLOCK_IN_PROMPT) else ""
+        """With the header before it."""
 
     def _learn_format(self) -> None:
         """Find out what precedes and follows an answer, and whether a system message is rendered."""
@@ -165,12 +174,10 @@ class ChatTemplate:
             {"role": role, "content": content}
             for role, content in (("system", "Rule9"), ("user", "Ask7"), ("assistant", "Say8"), ("assistant", "Tell6"))
         )
-        bare, prompted = self._render([question]).text, self._render([question], prompt=True)
         probe = self._render([question, answer, dict(question), second])
         if "Ask7" not in probe.text or "Say8" not in probe.text or "Tell6" not in probe.text:
             raise TemplateError("it leaves out the messages of a simple conversation")
-        question_end = prompted.turns[-1][2] if prompted.turns else _common_length(bare, prompted.text)
-        self._prompt = self._header = prompted.text[question_end:]
+        self._prompt = self._header = self._last_header()
         for message, start, stop in probe.turns:
             if message["role"] == "assistant":
                 self._header = self._header[: _common_length(self._header, probe.text[start:stop])]
@@ -179,10 +186,20 @@ class ChatTemplate:
         with contextlib.suppress(TemplateError):
             self._takes_system = "Rule9" in self._render([system, question, answer]).text
 
-    def _render(self, messages: list[Message], tools: Any = None, *, prompt: bool = False) -> _Rendering:
+    def _last_header(self, **switch: bool) -> str:
+        """Return what follows a question, to ask for its answer."""
+        messages = [{"role": "user", "content": "Ask7"}]
+        bare = self._render(messages).text
+        prompted = self._render(messages, None, prompt=True, **switch)
+        question_end = prompted.turns[-1][2] if prompted.turns else _common_length(bare, prompted.text)
+        return prompted.text[question_end:]
+
+    def _render(
+        self, messages: list[Message], tools: Any = None, *, prompt: bool = False, **switch: bool
+    ) -> _Rendering:
         result, pieces = _Rendering(), []
         given = {"messages": messages, "tools": tools, "documents": None, "add_generation_prompt": prompt}
-        for piece in self._template.generate({**self._variables, **given, _REPORT: result.report}):
+        for piece in self._template.generate({**self._variables, **given, **switch, _REPORT: result.report}):
             pieces.append(piece)
             result.size += len(piece)
             if result.size > self._limit:
@@ -216,7 +233,13 @@ class ChatTemplate:
             text += eos
         if spans and text[spans[-1][1] :] == eos:
             spans[-1] = spans[-1][0], len(text)
-        return text, spans
+        return text, [(self._after_empty_block(text, start), stop) for start, stop in spans]
+
+    def _after_empty_block(self, text: str, start: int) -> int:
+        """Return the end of the block in which an answer's span starts, or else that start."""
+        size = len(self._empty_block)
+        found = text.find(self._empty_block, max(0, start - size), start + size)
+        return start if found < 0 else found + size
 
     def _check_shown(self, messages: list[Message], tools: Any, text: str, spans: list[Span]) -> None:
         """Skip a conversation of which the template leaves out a part.

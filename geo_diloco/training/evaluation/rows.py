@@ -4,8 +4,10 @@ Greedy decoding gives an answer if, and only if, each of its tokens is the likel
 pass that measures the loss therefore counts exact answers without generating any. Only a row's last answer is scored:
 
     token     <user>  Hi  <asst>  <think>  </think>  Hello  <end>  newline
-    TRAINED     .     .     .       1         1        1      1       1
+    TRAINED     .     .     .      (1)       (1)       1      1       1
     scored      .     .     .       .         .        1      1       .
+
+The empty block is trained only in older runs, and if the template can't end a prompt with it.
 """
 
 from __future__ import annotations

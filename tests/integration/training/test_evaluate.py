@@ -2,6 +2,7 @@
 
 import json
 import shutil
+from contextlib import closing
 
 import pytest
 import transformers
@@ -13,6 +14,9 @@ from geo_diloco.errors import ModelError
 from geo_diloco.node.folder.prompting import PROMPTING_ASSET, read_prompting
 from geo_diloco.node.folder.rundir import RunDir, read_manifest
 from geo_diloco.tools.admin.export import export
+from geo_diloco.training.chat.encoder import Skipped
+from geo_diloco.training.chat.packing import TOKEN, TRAINED
+from geo_diloco.training.data.corpus import run_encoder
 from tests.support.chats import WORDS, published_template, save_chat_model, turns
 from tests.support.prepared import prepared
 
@@ -105,6 +109,13 @@ def test_the_export_says_how_to_ask_and_holds_no_row(full):
     prompt = tokenizer.apply_chat_template(turns("Hi"), add_generation_prompt=True, tokenize=False)
     assert prompt == "<|im_start|>user\nHi<|im_end|>\n<|im_start|>assistant\n<think>\n\n</think>\n\n"
     assert not [path for path in (full / "export").iterdir() if b"secret" in path.read_bytes()]
+
+
+def test_the_loss_covers_no_empty_block_of_reasoning(full):
+    run = RunDir(full / "run")
+    with closing(run_encoder(read_manifest(run), run.assets)) as encoder:
+        (row,) = encoder.examples([json.dumps({"messages": turns("Hi", "rope")}).encode()], 512, Skipped())
+        assert encoder.decode(row[row & TRAINED == 0] & TOKEN).endswith("<think>\n\n</think>\n\n")
 
 
 def test_an_earlier_run_is_asked_as_its_manifest_says(full, tmp_path):

@@ -1,6 +1,7 @@
 """A model is asked with the text that it was trained on."""
 
 import json
+import runpy
 from contextlib import closing
 
 import pytest
@@ -11,11 +12,14 @@ from geo_diloco.manifest import DataSpec, RowSpec
 from geo_diloco.training.chat.modelfile import modelfile_text
 from geo_diloco.training.chat.prompting import SAMPLED_CHUNKS, ChatHabits, Prompting, stated_prompting
 from geo_diloco.training.chat.sandbox import Renderer
+from geo_diloco.training.chat.template import exported_template, install_template, read_templates
+from geo_diloco.training.chat.worker import ChatTemplate
 from geo_diloco.training.data.chunks import encode_chunk
 from geo_diloco.training.data.sources import Conversation, CorpusRecord
 from geo_diloco.training.models.conversation import ChatModel
 from tests.support.chats import chat_tokenizer, published_template, turns
 from tests.support.model_folders import tiny_model
+from tests.support.releases import RELEASE_012, released_code
 
 SHARED = [turns(f"rope {number}", "gear", system="Sort.") for number in range(SAMPLED_CHUNKS + 1)]
 
@@ -26,6 +30,7 @@ def conversation(messages):
 
 def recorded(folder, chats, template, **rows):
     chat_tokenizer(template).save_pretrained(folder)
+    install_template(None, folder, chat_tokenizer(), print)
     habits = ChatHabits()
     habits.read((encode_chunk([CorpusRecord(conversation(each), True)]) for each in chats), is_whole=True)
     described = RowSpec(messages_field="messages", files=("private.jsonl",), **rows)
@@ -59,6 +64,27 @@ def test_the_prompt_is_the_trained_text_before_the_answer(tmp_path, name):
     assert tokenizer.decode(chat.prompt(turns("rope 0"))) == trained.partition("gear")[0]
 
 
+def trained_text(template, messages, reader=ChatTemplate):
+    text, spans = reader(template, {}, 1).example(messages, None, 0)
+    return [text[start:stop] for start, stop in spans]
+
+
+@pytest.mark.parametrize("name", ["qwen3", "qwen3_training", "qwen3_5_think", "nemotron_3_nano", "glm4_7"])
+def test_a_new_run_trains_reasoning_and_no_empty_block(tmp_path, name):
+    published = published_template(name)
+    (tmp_path / "chat_template.jinja").write_text(exported_template(published, enable_thinking=False))
+    install_template(None, tmp_path, chat_tokenizer(), print)
+    installed = read_templates(tmp_path)["default"]
+    released = runpy.run_path(released_code(RELEASE_012) / "geo_diloco/training/chat/worker.py")["ChatTemplate"]
+    plain = turns("a", "gear", "b", "gear")
+    assert all(each.startswith("gear") for each in trained_text(installed, plain))
+    assert trained_text(installed, plain, released) == trained_text(installed, plain)
+    assert trained_text(published, plain, released) == trained_text(published, plain)  # an existing run
+    reasoned = [*turns("a"), {"role": "assistant", "content": "gear", "reasoning_content": "hm"}]
+    assert trained_text(installed, reasoned) == trained_text(published, reasoned)
+    assert exported_template(installed, enable_thinking=True) == published
+
+
 def test_a_model_that_learned_to_reason_is_left_to_do_so(tmp_path):
     prompting = recorded(tmp_path, [*SHARED, turns("a", "<think>hm</think>b")], published_template("qwen3"))
     assert prompting.enable_thinking is True
@@ -68,6 +94,7 @@ def test_a_model_that_learned_to_reason_is_left_to_do_so(tmp_path):
 def test_a_switch_that_changes_the_trained_text_is_not_used(tmp_path):
     template = "{{ '/no_think' if enable_thinking is false }}" + published_template("smollm2")
     assert recorded(tmp_path, SHARED, template).enable_thinking is None
+    assert read_templates(tmp_path)["default"] == template
 
 
 def test_a_system_turn_cannot_add_commands_to_the_modelfile(tmp_path):
