@@ -5,10 +5,8 @@ from __future__ import annotations
 import os
 import re
 import sys
-import tempfile
 from collections.abc import Iterator, Mapping
 from contextlib import nullcontext
-from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -18,6 +16,7 @@ from geo_diloco.cli.options import answer, check_number, say
 from geo_diloco.cli.runs import locate
 from geo_diloco.common.model_names import refuse_gguf
 from geo_diloco.errors import ConfigError, DataError
+from geo_diloco.system.temporary import temporary_folder
 from geo_diloco.system.terminal import own_keyboard
 from geo_diloco.tools.planning.data_keys import with_line_breaks
 
@@ -52,14 +51,14 @@ def chat(
     """
     is_typed = sys.stdin is not None and sys.stdin.isatty()
     keyboard = own_keyboard() if is_typed else nullcontext()
-    with keyboard, tempfile.TemporaryDirectory(prefix="geo-diloco-chat-") as scratch:
+    with keyboard, temporary_folder("geo-diloco-chat-") as scratch:
         check_number("--max-tokens", max_tokens, 1, 1 << 20)
         source = model_source(model)
         with keep_talking("loading the model"):
             from geo_diloco.common.observability import stderr_log
             from geo_diloco.tools.answers.models import ChatOpener
 
-            found = ChatOpener(device, Path(scratch), stderr_log(None, level="info")).find(source, with_base=compare)
+            found = ChatOpener(device, scratch, stderr_log(None, level="info")).find(source, with_base=compare)
             models = found.load(system=system and with_line_breaks(system))
         if is_typed:
             _converse(models, max_tokens)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import tempfile
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
@@ -19,6 +18,7 @@ from geo_diloco.cli.options import add_flags, answer, check_number, say
 from geo_diloco.common.observability import printable, stderr_log
 from geo_diloco.common.scoring import FORM_NAMES, interval_text
 from geo_diloco.errors import DataError
+from geo_diloco.system.temporary import temporary_folder
 from geo_diloco.tools.planning.data_keys import OPTION_OF_KEY
 from geo_diloco.tools.planning.request import RunRequest, option_flag
 
@@ -56,12 +56,12 @@ def evaluate(
     check_number("--max-tokens", max_tokens, 1, 1 << 20)
     source = model_source(model)
     request = RunRequest(**flags)
-    with tempfile.TemporaryDirectory(prefix="geo-diloco-evaluate-") as scratch, ExitStack() as stack:
+    with temporary_folder("geo-diloco-evaluate-") as scratch, ExitStack() as stack:
         with keep_talking("loading the model"):
             from geo_diloco.tools.answers.models import ChatOpener
             from geo_diloco.tools.answers.predictions import prediction_writer
 
-            found = ChatOpener(device, Path(scratch), stderr_log(None, level="info")).find(source, with_base=compare)
+            found = ChatOpener(device, scratch, stderr_log(None, level="info")).find(source, with_base=compare)
             questions = _read(file, found.prompting, request)
             target = predictions and Path(os.path.expanduser(predictions))
             write = stack.enter_context(prediction_writer(target, questions.paths))

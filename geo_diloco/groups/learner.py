@@ -21,6 +21,7 @@ from geo_diloco.config import PeerConfig, peer_config_from
 from geo_diloco.errors import GeoDilocoError, RunOverError
 from geo_diloco.groups.consent import check_is_built_in
 from geo_diloco.runtime.wire.invite import Invite
+from geo_diloco.system import use_utf8_output
 from geo_diloco.training.lifecycle.imports import lasting_imports, own_collector
 
 if TYPE_CHECKING:
@@ -63,6 +64,7 @@ def _take_standard_streams() -> tuple[BinaryIO, BinaryIO]:
     with open(os.devnull, "rb") as nothing:
         os.dup2(nothing.fileno(), 0)
     os.dup2(2, 1)
+    use_utf8_output()
     return orders, events
 
 
