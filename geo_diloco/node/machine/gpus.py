@@ -38,7 +38,8 @@ def usable_gpus() -> list[int]:
 def preferred_gpus() -> list[int]:
     """Return the usable GPUs, without integrated ones if there are others."""
     usable = usable_gpus()
-    return [index for index in usable if not is_integrated(torch.device("cuda", index))] or usable
+    kind = str(accelerator_type())
+    return [index for index in usable if not is_integrated(torch.device(kind, index))] or usable
 
 
 def by_free_memory(indices: Sequence[int]) -> list[int]:

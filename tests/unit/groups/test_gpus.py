@@ -3,12 +3,17 @@
 import json
 import subprocess
 import sys
+from types import SimpleNamespace
+from unittest.mock import MagicMock, Mock
 
 import pytest
+import torch
 
+from geo_diloco.cli.init import _ask_for_gpus
 from geo_diloco.config import PeerConfig
 from geo_diloco.groups import learner, process
 from geo_diloco.groups.process import JoinOrder
+from geo_diloco.groups.runs.serving import ServedRun, ServingChoices
 from geo_diloco.groups.site import GpuLearners
 from tests.support.waiting import wait_until
 
@@ -62,3 +67,38 @@ def test_all_gpus_are_used_unless_one_is_named(settings, count, monkeypatch):
     monkeypatch.setattr("geo_diloco.training.devices.accelerator_type", lambda: "cuda")
     monkeypatch.setattr("geo_diloco.node.machine.gpus.preferred_gpus", lambda: [0, 2])
     assert learner._gpus(PeerConfig(**settings)) == ["cuda:0", "cuda:2"][:count]
+
+
+@pytest.fixture(params=["mps", "xpu"])
+def kind(request, monkeypatch):
+    """Apple's GPU, or Intel's integrated one beside a card."""
+
+    def describe(index):
+        return SimpleNamespace(name="Arc", is_integrated_gpu=index == 0)
+
+    monkeypatch.setattr(torch.accelerator, "current_accelerator", lambda **_: torch.device(request.param))
+    monkeypatch.setattr(torch.accelerator, "device_count", lambda: 2)
+    monkeypatch.setattr(torch.xpu, "current_device", lambda: 0)
+    monkeypatch.setattr(torch.xpu, "get_device_properties", describe)
+    return request.param
+
+
+def test_a_member_offers_any_makers_gpu_and_prefers_a_card(kind):
+    report = Mock()
+    learner._describe(PeerConfig(), report)
+    assert report.call_args.kwargs["has_gpu"]
+    assert learner._gpus(PeerConfig()) == {"mps": [], "xpu": ["xpu:1"]}[kind]
+
+
+def test_init_plans_for_any_makers_gpu(kind, monkeypatch):
+    monkeypatch.setattr("geo_diloco.cli.init.has_terminal", lambda: False)
+    assert _ask_for_gpus()
+
+
+@pytest.mark.parametrize("device", ["auto", "cpu"])
+def test_finetune_plans_for_any_makers_gpu(kind, device, tmp_path, monkeypatch):
+    monkeypatch.setattr("geo_diloco.groups.runs.serving.OwnLearner", Mock())
+    monkeypatch.setattr("geo_diloco.groups.runs.serving.lasting_imports", MagicMock())
+    choices = ServingChoices(group=None, founder=PeerConfig(), learner=PeerConfig(device=device))
+    with ServedRun(Mock(lock=tmp_path / "lock", folder=lambda: None), choices, print) as run:
+        assert run.has_gpus() == (device == "auto")
