@@ -15,6 +15,7 @@ from torch import nn
 from geo_diloco.config import PeerConfig
 from geo_diloco.config.listen import offset_port
 from geo_diloco.errors import UserError
+from geo_diloco.node.api.fitting import RunCheck
 from geo_diloco.node.api.peer import Peer
 from geo_diloco.node.machine.gpus import usable_gpus
 from geo_diloco.runtime.wire.invite import Invite
@@ -31,13 +32,13 @@ if TYPE_CHECKING:
 class SeparatePeer(Peer):
     """Refuses a model that spans ranks, because the run's updates would reach only this rank's copy."""
 
-    def __init__(self, invite: Invite, config: PeerConfig, reason: str) -> None:
+    def __init__(self, invite: Invite, config: PeerConfig, reason: str, accept: RunCheck = lambda *_: None) -> None:
         self._reason, self._is_fallback = reason, config.parallel is None
         self._has_trainer = False
         rank = os.environ.get("LOCAL_RANK", "")
         metrics = offset_port(config.metrics, 2 * int(rank) if rank.isdecimal() else 0)  # odd offsets are for standbys
         changes = {"parallel": "off", "device": _device(config.device), "metrics": metrics}
-        super().__init__(invite, config.model_copy(update=changes))
+        super().__init__(invite, config.model_copy(update=changes), accept)
 
     def _open(self) -> None:
         super()._open()

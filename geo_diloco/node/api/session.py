@@ -61,7 +61,8 @@ class PeerSession:
             with self.signals.raising():
                 load_library()
         with disk_failures(self.run_dir.root):
-            join = self.thread.wait(enter(invite, self.run_dir, config, self.log, serves=False), check=self.check)
+            entering = enter(invite, self.run_dir, config, self.log, serves=False, accept=accept)
+            join = self.thread.wait(entering, check=self.check)
             self.launcher = self.thread.call(lambda: OutboundLauncher(join, config, self.supervisor.control))
             record_learner(self.run_dir)
         self.supervisor.unit = "samples" if join.manifest.script else "tokens"
