@@ -118,7 +118,7 @@ def evaluation_lines(recipe: Recipe) -> list[str]:
     lines = [f"held-out loss: a measurement takes a guessed {duration_text(on_cpu)} on the founder's CPU."]
     if recipe.on_gpu:
         on_gpu = max(1.0, evaluation_seconds(recipe.manifest, recipe.parameters, on_gpu=True))
-        lines.append(f"Learners that run `join` on one GPU measure it instead, in {duration_text(on_gpu)}.")
+        lines.append(f"Learners that run `join` on GPUs measure it instead, in {duration_text(on_gpu)}.")
     return lines
 
 

@@ -48,7 +48,7 @@ from geo_diloco.runtime.server.app import HttpServer
 from geo_diloco.runtime.server.responses import Refusal
 from geo_diloco.runtime.transfer.context import TransferContext
 from geo_diloco.runtime.wire.releases import RunFeature, newest_feature
-from geo_diloco.runtime.wire.samples import ExactScore, SampledAnswers, SamplesInfo
+from geo_diloco.runtime.wire.samples import ExactScore, MeasuredDetails, Sample, SampledAnswers, SamplesInfo
 from geo_diloco.runtime.wire.signed import Order, Signed, open_amendment
 from geo_diloco.runtime.wire.status import build_status, epoch_of
 from geo_diloco.version import __version__
@@ -334,17 +334,22 @@ class Endpoints:
                 raise Refusal(507, "disk-full", "the description can't be stored") from exc
         return store.parts
 
-    def sampled(self, answers: SampledAnswers | ExactScore, author: PeerId | None) -> None:
+    def sampled(self, answers: Sample, author: PeerId | None) -> None:
         request = self._node.core.evaluation_request_of(author) if self.has_begun and author is not None else None
-        commit = answers.commit if isinstance(answers, ExactScore) else answers.commits
-        is_asked = request is not None and request.commits == commit
-        may_follow_loss = commit == 0 and isinstance(answers, SampledAnswers)
-        if not (is_asked or (may_follow_loss and author in self.evaluation.first_evaluators)):
-            raise Refusal(403, "not-asked", "the syncer has not asked this peer to measure that commit")
-        if isinstance(answers, ExactScore):
-            self.evaluation.answers.keep_score(answers)
-        elif self.evaluation.answers.lacks_sample(commit):
-            self.evaluation.answers.keep(answers)
+        asked = None if request is None else request.commits
+        may_send_first = request is not None or author in self.evaluation.first_evaluators
+        keeper = self.evaluation.answers
+        match answers:
+            case ExactScore() if answers.commit == asked:
+                keeper.keep_score(answers)
+            case MeasuredDetails() if answers.at_commit == asked:
+                keeper.keep_prompt_answers(answers.at_commit, answers.texts)
+                self.evaluation.learner_by_source = answers.by_source
+            case SampledAnswers() if answers.commits == asked or (answers.commits == 0 and may_send_first):
+                if keeper.lacks_sample(answers.commits):
+                    keeper.keep(answers)
+            case _:
+                raise Refusal(403, "not-asked", "the syncer has not asked this peer to measure that commit")
 
     @property
     def owner(self) -> PeerId:

@@ -401,6 +401,8 @@ class EvaluationTimed:
     """The syncer found out whether its own measurements take so long that learners should make them."""
 
     is_slow: bool
+    is_large: bool = field(default=False, metadata=OPTIONAL, repr=False)
+    """Whether learners with accelerators should measure and audit even if the syncer is not slow."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -504,6 +506,7 @@ class EvaluationOffered:
     """The training loop says whether it answers an `EvaluationRequest`."""
 
     offer: EvaluationOffer
+    is_accelerated: bool = field(default=False, metadata=OPTIONAL, repr=False)
 
 
 @dataclass(frozen=True, slots=True)

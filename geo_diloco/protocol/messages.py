@@ -478,6 +478,8 @@ class Progress:
     """What the script has logged since the last report. Empty if the syncer is older than version 0.6.0."""
     evaluates: EvaluationOffer = field(default="none", metadata=OPTIONAL, repr=False)
     """Always `none` if the syncer is older than version 0.6.0."""
+    is_accelerated: bool = field(default=False, metadata=OPTIONAL, repr=False)
+    """Whether the learner measures on an accelerator, and audits too. False if the syncer is older than 0.13.0."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -731,10 +733,12 @@ class MergeRequest:
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class AuditRequest:
-    """Syncer to collector: audit some contributions, and answer with `AuditReport`."""
+    """Syncer to collector or learner: audit some contributions, and answer with `AuditReport`."""
 
     kind: Literal["audit_request"] = "audit_request"
     audit: Audit
+    number: int = field(default=0, metadata=OPTIONAL, repr=False)
+    """Counts a term's requests to learners from 1. It is 0 for a collector."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -758,10 +762,11 @@ class MergeReport:
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class AuditReport:
-    """Collector to syncer: the result of an audit."""
+    """Collector or learner to syncer: the result of the `AuditRequest` with the same `number`."""
 
     kind: Literal["audit_report"] = "audit_report"
     result: Audited
+    number: int = field(default=0, metadata=OPTIONAL, repr=False)
 
 
 CollectorRequest = ExpectDelta | DropDelta | MergeRequest | AuditRequest

@@ -229,6 +229,21 @@ class PeerMachine:
         return self._syncer is not None and bool(self._syncer.delegation.candidates())
 
     @property
+    def uses_accelerators(self) -> bool:
+        """Whether this peer is the syncer and leaves its large model to the learners' accelerators."""
+        return self._syncer is not None and self._syncer.delegation.uses_accelerators
+
+    @property
+    def awaits_devices(self) -> bool:
+        """Whether this peer is the syncer and cannot tell yet if a learner has an accelerator."""
+        return self._syncer is not None and not self._syncer.delegation.knows_devices
+
+    def is_audited(self, blob: BlobRef) -> bool:
+        """Whether learners may still download this contribution for an audit."""
+        is_running = self.ledger.finished is None
+        return is_running and self._syncer is not None and self._syncer.audit_panel.needs(blob)
+
+    @property
     def is_ending(self) -> bool:
         """Whether this peer is the syncer and the stop rule holds."""
         return self._syncer is not None and self._syncer.is_ending
@@ -357,6 +372,8 @@ class PeerMachine:
                 return self._chain.compacted(event.seq)
             case Sealed():
                 return self._lifecycle.sealed(event, now)
+            case Audited() if self._learner is not None and self._learner.is_auditing:
+                return [*self._learner.audited(event)]
             case BlobArrived() | ContributionChecked() | Merged() | MergeFailed() | Audited():
                 if self._syncer is not None:
                     return [*self._syncer.handle(event, now)]

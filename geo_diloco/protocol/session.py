@@ -241,6 +241,8 @@ class Session:
                 self.collectors = message.collectors
                 redirected = [] if learner is None else learner.collectors_changed(message.collectors)
                 return [UseCollectors(message.collectors), *redirected]
+            case AuditRequest() if message.number:
+                return [] if learner is None else [*learner.audit_requested(message)]
             case ExpectDelta() | DropDelta() | MergeRequest() | AuditRequest():
                 return [] if self._collector is None else [*self._collector.requested(event.sender, message)]
             case _:

@@ -14,7 +14,10 @@ from geo_diloco.errors import ModelError
 from geo_diloco.node import amend, export, list_snapshots
 from geo_diloco.node.api.standby import Standby
 from geo_diloco.node.handlers import evaluation, evaluation_model
+from geo_diloco.protocol.events import EvaluationOffered
+from geo_diloco.training.evaluation import cost, requested
 from geo_diloco.training.evaluation.heldout import heldout_loss
+from geo_diloco.training.loop import builtin
 from geo_diloco.training.loop.builtin import train
 from tests.support.slow_founder import take_an_hour
 from tests.support.waiting import LIMIT_S, wait_until
@@ -35,8 +38,8 @@ num_attention_heads = 2
 """
 
 
-def found(folder, commits):
-    (folder / "run.toml").write_text(MANIFEST.replace("COMMITS", str(commits)))
+def found(folder, commits, more=""):
+    (folder / "run.toml").write_text(MANIFEST.replace("COMMITS", str(commits)) + more)
     return geo_diloco.found(folder / "run.toml", run_dir=folder / "founder", port=0, port_mapping=False)
 
 
@@ -68,11 +71,8 @@ def checked_export(folder, batches):
 
 
 @pytest.mark.usefixtures("slow_founder")
-@pytest.mark.parametrize("is_foreseen", [True, False])
-def test_a_learner_measures_the_first_and_the_final_loss(tmp_path, monkeypatch, is_foreseen):
-    monkeypatch.setattr(evaluation, "is_slow_on_cpu", lambda *_: is_foreseen)
-    if not is_foreseen:
-        monkeypatch.setattr(evaluation, "SLOW_S", 15.0)
+def test_a_learner_measures_the_first_and_the_final_loss(tmp_path, monkeypatch):
+    monkeypatch.setattr(evaluation, "SLOW_S", 3.0)
     with ThreadPoolExecutor(1) as pool, found(tmp_path, 750) as founder:  # five minutes of steps
         began = time.monotonic()
         learner = pool.submit(learn, founder, tmp_path / "learner")
@@ -113,6 +113,54 @@ def test_a_standbys_export_names_the_learner_that_measured(tmp_path, monkeypatch
         batches = learn(founder, tmp_path / "learner")
         wait_until(lambda: standby.status()["finished"], "the end")
     checked_export(tmp_path / "standby", batches)
+
+
+def test_learners_with_gpus_catch_a_faulty_one_and_answer_the_prompts(tmp_path, monkeypatch):
+    """Of two learners, only an audit can tell which is wrong."""
+    own_passes = []
+    monkeypatch.setattr(evaluation_model.EvaluationModel, "_check_pass", lambda *_: own_passes.append(1))
+    monkeypatch.setattr(cost, "LARGE_PARAMETERS", 0)
+    monkeypatch.setattr(requested, "EvaluationOffered", lambda offer, **_: EvaluationOffered(offer, True))
+    ascends = [False, True]
+
+    def make_optimizer(model, inner):
+        return torch.optim.AdamW(model.parameters(), inner.learning_rate, maximize=ascends.pop())
+
+    def rejected():
+        return {each["peer"] for each in founder.status()["standings"] if each["rejected"]}
+
+    monkeypatch.setattr(builtin, "make_optimizer", make_optimizer)
+    more = '[inner]\nlearning_rate = 0.01\nwarmup_steps = 0\n[evaluation]\nsequences = 4\nprompts = ["def "]\n'
+    with ThreadPoolExecutor(2) as pool, found(tmp_path, 750, more) as founder:
+        pool.submit(learn, founder, tmp_path / "faulty")
+        (faulty,) = wait_until(lambda: founder.status()["learners"], "the faulty learner")
+        honest = pool.submit(learn, founder, tmp_path / "honest")
+        try:
+            assert wait_until(rejected, "a finding") == {faulty["peer"]}
+        finally:
+            amend(str(tmp_path / "founder"), [f"stop.commits={founder.status()['commits'] + 6}"])
+            assert founder.wait_finished(LIMIT_S)
+        batches = honest.result()
+        status = founder.status()
+    checked_export(tmp_path / "founder", batches)
+    assert [status["answers"][end]["commits"] for end in (0, -1)] == [0, status["commits"]]
+    assert not own_passes
+
+
+def test_a_last_measurement_has_a_time_limit_and_its_remedy_works(tmp_path, monkeypatch):
+    monkeypatch.setattr(evaluation, "AFTER_END_S", 0)
+    monkeypatch.setattr(evaluation, "END_WAIT_S", 0)
+    monkeypatch.setattr(requested, "is_slow_on_cpu", lambda *_: True)
+    with monkeypatch.context() as patch:
+        patch.setattr(evaluation_model.EvaluationModel, "loss", take_an_hour)
+        with found(tmp_path, 2) as founder:
+            learn(founder, tmp_path / "learner")
+            assert founder.wait_finished(LIMIT_S)
+            assert not founder.status()["heldout"]
+    assert "measures it on this CPU without a limit" in (tmp_path / "founder/log.jsonl").read_text()
+    with geo_diloco.found(tmp_path / "founder", port_mapping=False) as founder:
+        assert founder.wait_finished(LIMIT_S)
+        assert founder.status()["heldout"]
 
 
 def test_status_and_export_report_weights_that_do_not_move(tmp_path, capsys):

@@ -69,6 +69,8 @@ class Machine(Choice):
     ranks: int = 1
     release: str | None = None
     streams: bool = False
+    has_gpu: bool = False
+    """This one applies to all learners."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -180,6 +182,7 @@ UNPAIRED = [
     Model("gemma4", "gemma4", "bfloat16", "trained", {"final_logit_softcapping": 30.0}, has_vision=True),
     Model("mistral3", "mistral3", "bfloat16", "trained", has_vision=True),
     Model("gpt_oss", "gpt_oss", "bfloat16", "trained", _GPT_OSS, epoch_factor=4),
+    Machine("gpu", has_gpu=True),
     Machine("streaming", streams=True),
     Output("gguf", lambda run: run.root / run.syncer, to_gguf=True),
     Network("thinnest", join_flags=("--max-up", "64kbit")),
@@ -226,9 +229,9 @@ POPULAR = [
 
 FINETUNED = [
     "founder_killed-qwen3_base_fp16-frugal-lora-csv-finetune-syncer_folder-1",
-    "calm-llama_bf16-default-continued-text-finetune-syncer_folder-1",
+    "calm-llama_bf16-gpu-continued-text-finetune-syncer_folder-1",
     "takeover-gpt2_fp32-default-full-described-internet-syncer_folder-3",
-    "founder_asleep-gemma3_base-default-lora-log-finetune-syncer_folder-2",
+    "founder_asleep-llama_bf16-gpu-lora-log-finetune-syncer_folder-2",
     "calm-llama_wide-default-defaults-messages-finetune-syncer_folder-8",
 ]
 """Journeys of `finetune`, alone and with a group."""

@@ -29,6 +29,8 @@ STREAMS_VARIABLE = "JOURNEY_STREAMS"
 """Makes a learner, founder or standby treat a LoRA run's base as too large to hold."""
 SPLITS_VARIABLE = "JOURNEY_SPLITS"
 """Makes a learner take steps of the planned size, however little of their time goes into the tokens."""
+GPU_VARIABLE = "JOURNEY_GPU"
+"""Gives the machine the card of `gpu.py`."""
 MINUTE_IS_OVER = signal.SIGUSR1
 _REASON = "the test's allowance is used up"
 
@@ -125,6 +127,10 @@ def main():
         _separate_sites()
     if STREAMS_VARIABLE in os.environ:
         _stream_base()
+    if GPU_VARIABLE in os.environ and sys.argv[1] in ("finetune", "join", "chat"):
+        from tests.journeys import gpu
+
+        gpu.use_card()
     if ANSWERS_VARIABLE in os.environ:
         sys.stdin = open(os.environ[ANSWERS_VARIABLE])  # noqa: SIM115
     run_command()

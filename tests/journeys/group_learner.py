@@ -5,7 +5,7 @@ import sys
 from pathlib import Path
 
 from geo_diloco.groups.learner import main
-from tests.journeys.command import STEPS_VARIABLE, limit_training, name_machine
+from tests.journeys.command import GPU_VARIABLE, STEPS_VARIABLE, limit_training, name_machine
 
 if __name__ == "__main__":
     name_machine()
@@ -13,6 +13,11 @@ if __name__ == "__main__":
         from geo_diloco.node.api import ranks
 
         ranks.FOLDER_WAIT_S = float("inf")  # so that a needless wait fails the test
+    if GPU_VARIABLE in os.environ:
+        from tests.journeys import gpu
+
+        gpu.use_card()
+        gpu.disturb_measurements()
     if not sys.argv[1:]:
         limit_training(Path(os.environ[STEPS_VARIABLE]))
     main()

@@ -60,6 +60,8 @@ class Run(Peers):
         }
         if journey.training.has_defaults:
             self._environment[command.SPLITS_VARIABLE] = "1"
+        if journey.machine.has_gpu:
+            self._environment |= {command.GPU_VARIABLE: "1", "SIMULATED_DEVICE_BFLOAT16": "0"}
 
     # ---- commands
 

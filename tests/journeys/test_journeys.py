@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.journeys import cases, checks, gguf, models, task
+from tests.journeys import cases, checks, gguf, gpu, models, task
 from tests.journeys.choices import FINETUNED, Journey
 from tests.journeys.group import FinetuneRun, GroupRun, InternetRun
 from tests.journeys.run import Refused, Run, earlier_adapter
@@ -68,6 +68,8 @@ def test_journey(journey, tmp_path):
             checks.evaluate_agrees(run, exports[-1])
         if journey.output.to_gguf:
             checks.llama_cpp_agrees(exports[-1])
+        if journey.machine.has_gpu:
+            gpu.only_cards_ran_the_model(run, status, folders[-1])
         checks.budget_suits_the_fleet(run, status)
         if journey.midway.name == "founder_asleep":
             checks.outage_is_named(run, exports[-1])

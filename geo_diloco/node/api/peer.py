@@ -22,7 +22,7 @@ from torch.utils.data import Sampler, SequentialSampler
 from geo_diloco.config import PeerConfig
 from geo_diloco.errors import UserError
 from geo_diloco.manifest import RunManifest
-from geo_diloco.node.api.fitting import PeerFitting
+from geo_diloco.node.api.fitting import PeerFitting, RunCheck
 from geo_diloco.node.api.metrics import serve_metrics
 from geo_diloco.node.api.reading import PeerReader
 from geo_diloco.node.api.script import ScriptDescriber
@@ -92,9 +92,10 @@ class Peer:
     _hooks: StepHooks | None = None
     _is_entered = False
 
-    def __init__(self, invite: Invite, config: PeerConfig) -> None:
+    def __init__(self, invite: Invite, config: PeerConfig, accept: RunCheck = lambda *_: None) -> None:
         invite.check_role(serves=config.can_serve)
         self._invite = invite
+        self._accept = accept
         self._session = PeerSession(self)
         self._script = ScriptDescriber(self._session)
         self._fitting = PeerFitting(config, self._session)
@@ -127,7 +128,7 @@ class Peer:
             own = self._fitting.own_config
             self.metrics_url = serve_metrics(session.thread, config.metrics, run, lambda: session.launcher, session.log)
             session.supervisor.start(run, self._run_dir, own, session.log, cuda=self.device.type == "cuda")
-            session.join(self._invite, own)
+            session.join(self._invite, own, lambda manifest: self._accept(manifest, self._fitting))
             with disk_failures(self._run_dir.root):
                 self._reader = PeerReader(session, config)
         except BaseException:

@@ -32,13 +32,18 @@ class AnswerKeeper:
         self.samples = read_samples(ctx.run_dir)
         self._changing = threading.RLock()
 
+    def lacks_prompt_answers(self, commit: int) -> bool:
+        return bool(self._ctx.manifest.evaluation.prompts) and all(each.commits != commit for each in self.answers)
+
     def answer_prompts(self, model: EvaluationModel, commit: int) -> None:
-        manifest = self._ctx.manifest
-        if not (manifest.evaluation.prompts and model.can_run) or commit in (each.commits for each in self.answers):
-            return
-        with self._reporting_failure("the prompts can't be answered"):
-            texts = generate_answers(model.module, manifest, self._ctx.run_dir.assets)
-            first, *later = [*self.answers, AnswersInfo(commits=commit, texts=[each[:2000] for each in texts])]
+        ctx = self._ctx
+        if model.can_run and self.lacks_prompt_answers(commit):
+            with self._reporting_failure("the prompts can't be answered"):
+                self.keep_prompt_answers(commit, generate_answers(model.module, ctx.manifest, ctx.run_dir.assets))
+
+    def keep_prompt_answers(self, commit: int, texts: list[str]) -> None:
+        if self.lacks_prompt_answers(commit) and len(texts) == len(self._ctx.manifest.evaluation.prompts):
+            first, *later = [*self.answers, AnswersInfo(commits=commit, texts=texts)]
             self.answers = [first, *later[1 - ANSWERS_KEPT :]]
 
     def lacks_sample(self, commit: int) -> bool:

@@ -9,6 +9,7 @@ from functools import partial
 
 from geo_diloco.manifest import Seq
 from geo_diloco.node.context import NodeContext
+from geo_diloco.node.folder.evaluators import newest_evaluators
 from geo_diloco.node.folder.finished import late_losses, save_late_losses
 from geo_diloco.node.handlers.archive import Archiver, HeldWeights
 from geo_diloco.node.handlers.evaluation_model import EvaluationModel, Weights
@@ -88,12 +89,18 @@ class ArchiveHandler:
             if not self.archiver.wants(ledger.num_commits, loss, sequences=model.amended_sequences):
                 continue
             seen, thetas = await self._ctx.worker.call(model.thetas)
-            if measures:
+            if measures and not self._leaves_model_to_learners(ledger):
                 await measure((seen, thetas))
             else:
                 async with model.lock:
                     await model.run(self.archiver.offer, seen, None, map(thetas.pop, [0] * len(thetas)), urgent=False)
             thetas.clear()
+
+    def _leaves_model_to_learners(self, ledger: Ledger) -> bool:
+        """A standby runs a large model only if the syncer has done so for the newest loss."""
+        return self._model.is_large and (
+            not ledger.heldout or bool(newest_evaluators(self._ctx.run_dir, ledger.heldout))
+        )
 
     async def finish_by_metric(self, driver: Driver, late: list[tuple[Seq, float]]) -> None:
         """Offer a script run's final weights, and from now on keep what learners report about them in `late`."""

@@ -38,7 +38,8 @@ class AuditHandler:
         ctx = self._ctx
         model = self._model
         is_free = self._queued is None if is_measuring else not model.lock.locked()
-        if is_free and self.done.is_set() and model.can_measure and not driver.core.is_ending:
+        is_too_late = driver.core.is_ending or (model.is_large and driver.core.is_closing)
+        if is_free and self.done.is_set() and model.can_measure and not is_too_late:
             with suppress(BlobError), ExitStack() as stack:
                 files = [stack.enter_context(ctx.store.open(each.blob)) for each in order.inputs]
                 if is_measuring:

@@ -4,7 +4,8 @@ One measurement runs at a time, at low priority. When the stop rule holds, the c
 long it is told that there is none, so the chain ends and learners stop. The final loss is then measured afterwards,
 logged, and stored in the run folder.
 
-A syncer that is too slow for the model tells the core, which then asks learners (`protocol/syncer/delegation.py`).
+A syncer that is too slow for the model tells the core, which then asks learners (`protocol/syncer/delegation.py`). It
+does not run a large model at all while a learner offers an accelerator, nor before it knows whether one will.
 
 The model is shared with audits (`audits.py`), the snapshot archive (`archiving.py`) and answers (`answers.py`).
 """
@@ -12,12 +13,14 @@ The model is shared with audits (`audits.py`), the snapshot archive (`archiving.
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 
+from geo_diloco.common.machine_settings import NO_HOST
 from geo_diloco.errors import DataError
 from geo_diloco.manifest import PeerId, Seq
 from geo_diloco.node.context import NodeContext
@@ -33,12 +36,16 @@ from geo_diloco.protocol.events import Evaluated, EvaluationTimed
 from geo_diloco.protocol.messages import LearnerLoss, completed_rollback
 from geo_diloco.runtime.driver import Driver, Interpreter
 from geo_diloco.runtime.wire.status import SourceLoss
+from geo_diloco.system import command_line
 from geo_diloco.training.chat.batch import Batch
 from geo_diloco.training.data.local import source_name
-from geo_diloco.training.evaluation.cost import SLOW_S, is_slow_on_cpu
+from geo_diloco.training.devices import accelerator_type
+from geo_diloco.training.evaluation.cost import SLOW_S, is_large, is_slow_on_cpu
 
 END_WAIT_S = 10.0
 """How long the end of the run waits for the measurement of a model that is not mapped, so that the chain records it."""
+AFTER_END_S = 600.0
+"""The limit on measuring after the run's end. A syncer that is started on a finished run has none."""
 BRIEF_S = 10.0
 REST_FACTOR = 3
 """After a measurement that took longer than `BRIEF_S`, periodic ones are skipped for this many times its duration."""
@@ -51,6 +58,8 @@ class EvaluationResults:
     answers: AnswerKeeper
     by_source: list[SourceLoss] = field(default_factory=list)
     metrics: dict[str, float] = field(default_factory=dict)
+    learner_by_source: Sequence[float | None] = ()
+    """What a learner has sent ahead of its loss."""
     first_evaluators: Sequence[PeerId] = ()
     """The learners that reported the first loss. Their answers from before the training follow it."""
 
@@ -86,6 +95,8 @@ class EvaluationHandler:
         """Whether a measurement takes longer than `SLOW_S`, or None until that is known."""
         self._is_too_large = False
         """Whether that was foreseen from the model's size. Otherwise the machine may only have been busy."""
+        self._has_seen_training = False
+        self._may_get_accelerator = False
         self._rests_until = 0.0
         self._has_yielded = False
         self._watchdog: asyncio.TimerHandle | None = None
@@ -98,16 +109,22 @@ class EvaluationHandler:
         await self._model.run(self._model.build)
         is_predictable = ctx.manifest.model.factory is None and ctx.manifest.data.own is None
         if is_predictable and self._model.device.type == "cpu":
-            is_slow = await self._model.run(is_slow_on_cpu, ctx.manifest, sum(ctx.layout.num_elements))
+            trained = sum(ctx.layout.num_elements)
+            is_slow = await self._model.run(is_slow_on_cpu, ctx.manifest, trained)
             self._is_too_large = is_slow or not self._model.can_run
             self._is_slow = self._is_too_large or None
+            self._model.is_large = self._is_too_large or await self._model.run(is_large, ctx.manifest, trained)
+        if self._model.is_large and not ctx.manifest.sync.lockstep:
+            is_reachable = ctx.config.host != NO_HOST or bool(ctx.config.relay)
+            self._may_get_accelerator = is_reachable or await self._model.run(accelerator_type) is not None
 
     def interpreters(self, driver: Driver) -> Mapping[type, Interpreter]:
         def evaluate(order: Evaluate) -> None:
             self._model.follow_amendments(driver)
             is_first = not (self._results or driver.core.ledger.heldout)
-            if self._is_slow:  # each term must be told
-                driver.feed(EvaluationTimed(is_slow=True))
+            self._has_seen_training = True
+            if self._is_slow or self._model.is_large:  # each term must be told
+                driver.feed(EvaluationTimed(bool(self._is_slow), self._model.is_large))
             is_resting = time.monotonic() < self._rests_until
             if not (is_first or driver.core.is_ending) and (is_resting or self._yields_to_audit()):
                 driver.feed(Evaluated(order.seq, None))
@@ -133,7 +150,7 @@ class EvaluationHandler:
         was_slow = bool(self._is_slow)
         self._is_slow = is_slow
         if is_slow != was_slow:
-            driver.feed(EvaluationTimed(is_slow))
+            driver.feed(EvaluationTimed(is_slow, self._model.is_large))
 
     def _keep_learner_loss(self, result: LearnerLoss) -> None:
         record_evaluators(self._ctx.run_dir, result, self._ctx.log)
@@ -141,9 +158,22 @@ class EvaluationHandler:
             self._model.interrupt.set()
         if result.seq >= self._rollback:
             self.has_diverged = result.loss is None
-        self._status_results.by_source = []
+        self._report_sources(self._status_results.learner_by_source)
+        self._status_results.learner_by_source = ()
         self._status_results.first_evaluators = self._status_results.first_evaluators or result.peers
         self._archive.release_weights(result.loss)
+
+    async def follow_accelerators(self, driver: Driver) -> None:
+        """Keep off a large model while learners have accelerators. That lasts if they leave a finished run."""
+        core = driver.core
+        model = self._model
+        while True:
+            await driver.wait_until(lambda: core.uses_accelerators)
+            model.is_left_to_learners = True
+            self._ctx.log.note("evaluation", "learners with GPUs measure the held-out loss and audit the work")
+            await model.run(self._answers.describe_rows, model)
+            await driver.wait_until(lambda: not core.uses_accelerators and core.ledger.finished is None)
+            model.is_left_to_learners = False
 
     async def follow_rollbacks(self, driver: Driver) -> None:
         """After each rollback, stop judging the run by the weights that it discarded."""
@@ -174,10 +204,13 @@ class EvaluationHandler:
         return not self._model.is_mapped or self._ctx.manifest.model.lora is not None
 
     async def _answer(self, driver: Driver, seq: Seq, thetas: asyncio.Future[Weights]) -> None:
+        core = driver.core
+        if self._may_get_accelerator:
+            await driver.wait_until(lambda: core.is_ending or not core.awaits_devices)
         began = time.monotonic()
         self._watchdog = watchdog = asyncio.get_running_loop().call_later(SLOW_S, self._set_slow, driver, True)
         try:
-            loss = await self._measure(seq, await thetas, urgent=driver.core.is_ending)
+            loss = None if core.uses_accelerators else await self._measure(seq, await thetas, urgent=core.is_ending)
         finally:
             watchdog.cancel()
         took_s = time.monotonic() - began
@@ -220,6 +253,16 @@ class EvaluationHandler:
             return
         if ledger.opened is None or ledger.opened.syncer != ctx.identity.peer_id:
             return
+        self._model.deadline = time.monotonic() + AFTER_END_S if self._has_seen_training else math.inf
+        try:
+            await self._measure_at_end(driver, late)
+            await self._answer_at_end(driver)
+        finally:
+            self._model.deadline = math.inf
+
+    async def _measure_at_end(self, driver: Driver, late: list[tuple[Seq, float]]) -> None:
+        ctx = self._ctx
+        ledger = driver.core.ledger
 
         def has_final() -> bool:
             known = late or ledger.heldout
@@ -230,7 +273,7 @@ class EvaluationHandler:
             await self._audits.done.wait()
         await self._archive.settle()
         late += late_losses(ctx.run_dir)
-        if not has_final() and self._model.can_measure:
+        if not has_final() and self._model.can_measure and not self._model.is_left_to_learners:
             ctx.log.note("evaluation", "training is over; measuring the final held-out loss")
             await self._idle.wait()
             self._save_late_losses(ledger, late)
@@ -243,17 +286,24 @@ class EvaluationHandler:
             losses = [loss for _, loss in (*ledger.heldout, *late)]
             ctx.log.note("evaluation", f"final held-out loss {losses[-1]:.4f} (first {losses[0]:.4f})", is_final=True)
         elif self._model.can_measure:
-            ctx.log.note(
-                "evaluation", "final held-out loss unknown: it failed or was not finite", level="warning", is_final=True
-            )
-        await self._answer_at_end(driver)
+            text = f"final held-out loss unknown: {self._why_unmeasured()}"
+            ctx.log.note("evaluation", text, level="warning", is_final=True)
+
+    def _why_unmeasured(self) -> str:
+        remedy = f"`{command_line(['geo-diloco', 'start', str(self._ctx.run_dir.root)])}` measures it on this CPU"
+        if self._model.is_left_to_learners and not self.has_diverged:
+            return f"no learner could measure it; {remedy}"
+        if time.monotonic() > self._model.deadline:
+            return f"it takes over {AFTER_END_S / 60:.0f} minutes; {remedy} without a limit"
+        return "it failed or was not finite"
 
     async def _answer_at_end(self, driver: Driver) -> None:
         """Answer the manifest's prompts, and complete the report. A slow peer has the learners' answers, if any."""
         model = self._model
-        manifest = self._ctx.manifest
-        needs_sample = not self._is_too_large and self._answers.can_add_sample(driver.core.ledger.num_commits)
-        if manifest.evaluation.prompts or needs_sample:
+        commit = driver.core.ledger.num_commits
+        needs_sample = not self._is_too_large and self._answers.can_add_sample(commit)
+        lacks_answers = needs_sample or self._answers.lacks_prompt_answers(commit)
+        if lacks_answers and not model.is_left_to_learners:
             await self._idle.wait()
             await driver.wait_until(lambda: driver.core.state_ledger() is not None)
             commit, thetas = await self._ctx.worker.call(model.thetas)
@@ -306,17 +356,20 @@ class EvaluationHandler:
             self.has_diverged = loss is None and self._model.can_measure and not self._model.interrupt.is_set()
         if loss is not None and seq is not None:
             self._results[1:] = [(seq, loss)]
-            self._report_sources()
+            self._report_metrics()
+            self._report_sources(model.evaluator.by_source)
         return loss
 
-    def _report_sources(self) -> None:
-        spec = self._ctx.manifest.data
+    def _report_metrics(self) -> None:
         self._status_results.metrics = self._model.evaluator.metrics
         if named := [f"{name} {value:.4g}" for name, value in self._status_results.metrics.items()]:
             self._ctx.log.note("evaluation", f"held-out {', '.join(named)}")
+
+    def _report_sources(self, losses: Sequence[float | None]) -> None:
+        spec = self._ctx.manifest.data
         self._status_results.by_source = [
             SourceLoss(name=source_name(each.source), weight=weight, loss=loss)
-            for each, weight, loss in zip(spec.mix, spec.weights(), self._model.evaluator.by_source, strict=False)
+            for each, weight, loss in zip(spec.mix, spec.weights() if spec.mix else (), losses, strict=False)
         ]
         if measured := [
             f"{each.name} {each.loss:.4f}" for each in self._status_results.by_source if each.loss is not None

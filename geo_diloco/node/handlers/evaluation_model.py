@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import threading
+import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import TypeVar
@@ -20,7 +22,7 @@ from geo_diloco.numerics.fragments import gather, scatter_
 from geo_diloco.runtime.driver import Driver
 from geo_diloco.system.processes import lower_thread_priority
 from geo_diloco.training.chat.batch import Batch
-from geo_diloco.training.devices import free_memory
+from geo_diloco.training.devices import free_memory, select_device
 from geo_diloco.training.evaluation.heldout import Evaluator
 from geo_diloco.training.evaluation.samples import ReportSampler
 from geo_diloco.training.lifecycle.heap import release_free_memory
@@ -62,6 +64,12 @@ class EvaluationModel:
         self.lock = asyncio.Lock()
         self.interrupt = threading.Event()
         self.interrupt_audit = threading.Event()
+        self.deadline = math.inf
+        """Forward passes are abandoned once the monotonic clock has passed this."""
+        self.is_large = False
+        """Whether the model is on the CPU, and so large that a learner's accelerator should run it instead."""
+        self.is_left_to_learners = False
+        """Whether learners run the model now. Forward passes are abandoned meanwhile."""
         self.device = torch.device("cpu")
         self.dtype = torch.float32
         self.can_run = True
@@ -98,14 +106,13 @@ class EvaluationModel:
         frozen = 4 * sum(base_layout(ctx.manifest.model).num_elements) if ctx.manifest.model.lora else 0
         device = pick_device("cpu" if ctx.config.device == "auto" else ctx.config.device)  # a GPU is for learners
         self.device = device
+        select_device(device)
         if ctx.manifest.model.factory is None:  # a factory's own measures may not expect autocast
             self.dtype = pick_dtype("auto", device, ctx.manifest.model)
         release_free_memory()
         self.can_run = device.type != "cpu" or can_run_model(ctx.manifest, ctx.layout, ctx.config)
         if not self.can_run:
-            text = (
-                "this machine lacks the memory to run the model, so learners measure it, and nobody audits their work"
-            )
+            text = "this machine lacks the memory to run the model, so learners measure it, and only GPUs audit work"
             ctx.log.note("evaluation", text, level="warning")
         self.module = build_model(ctx.manifest.model, assets=ctx.run_dir.assets, placement=self._placement(frozen)).to(
             device
@@ -118,7 +125,7 @@ class EvaluationModel:
             for module in modules:
                 module.register_forward_hook(lambda *_: mapped.release())
         for module in modules:
-            module.register_forward_pre_hook(self.check_interrupt)
+            module.register_forward_pre_hook(self._check_pass)
         release_free_memory()
 
     def _placement(self, float32_bytes: int) -> Placement:
@@ -126,8 +133,13 @@ class EvaluationModel:
         has_room = self.device.type != "cpu" and float32_bytes < free_memory(self.device)
         return Placement(self.device) if has_room else server_placement(self._ctx.run_dir.assets, self.device)
 
+    def _check_pass(self, *_: object) -> None:
+        if self.is_left_to_learners:
+            raise ForwardInterrupted
+        self.check_interrupt()
+
     def check_interrupt(self, *_: object) -> None:
-        if self.interrupt.is_set() or self.interrupt_audit.is_set():
+        if self.interrupt.is_set() or self.interrupt_audit.is_set() or time.monotonic() > self.deadline:
             raise ForwardInterrupted
 
     def thetas(self) -> Weights:
@@ -144,6 +156,7 @@ class EvaluationModel:
 
     def load_fragment(self, fragment: int, vector: Tensor) -> None:
         if self._mapped is None:
+            select_device(self.device)  # each thread begins on the first card
             scatter_(vector, self._ctx.layout.tensors_of(self.module), self._ctx.layout, fragment)
         else:
             self._mapped.load(fragment, vector)
@@ -172,6 +185,7 @@ class EvaluationModel:
                 self._mapped.release()
 
     def _loss_on_gpu(self, measure: Callable[[nn.Module], float | None]) -> float | None:
+        select_device(self.device)
         if self.dtype != torch.float32:
             with fast_kernels(self.module), mixed_precision(self.device, self.dtype):
                 loss = measure(self.module)

@@ -23,12 +23,14 @@ from geo_diloco.manifest import CodecSpec, Digest, FragmentId, PeerId
 from geo_diloco.node.context import NodeContext
 from geo_diloco.node.handlers.follower import FollowerHandler
 from geo_diloco.node.handlers.mailbox import Mailbox
+from geo_diloco.node.handlers.requested_audits import RequestedAudits
 from geo_diloco.node.resources.disk import failure_cause
 from geo_diloco.node.search import cancel_all
 from geo_diloco.numerics.codecs.fragment import decode_fragment, encode_fragment
 from geo_diloco.numerics.merge import quick_norm
 from geo_diloco.protocol.effects import (
     Adopt,
+    Audit,
     DiscardWork,
     EvaluateRequest,
     ForgetBlob,
@@ -141,6 +143,7 @@ class LearnerHandler:
             TakeSample: lambda effect: self.mailbox.post(SampleOrder(effect.fragment, effect.round)),
             LimitTraining: lambda effect: self.mailbox.set_token_limit(effect.tokens),
             EvaluateRequest: lambda effect: self.mailbox.set_evaluation_request(effect.request),
+            Audit: RequestedAudits(self._ctx, self._driver, self._sources, self.mailbox).start,
             Upload: self._start_upload,
             Adopt: self._adopt,
             Reset: self._adopt,

@@ -222,12 +222,20 @@ class SyncerHandler:
             self._accepted[blob.digest] = others
         if blob.digest in self._merged or self._is_protected(blob):
             return
+        if self._driver.core.is_audited(blob):
+            self._driver.start(self._forget_after_audit(effect), name="forget")
+            return
         if others or self._to_delete.get(blob.digest, blob) != blob:  # the files are named by the digest alone
             self._ctx.store.release(blob)
             return
         if not self._to_delete:
             self._driver.start(self._delete_all(), name="forget")
         self._to_delete[blob.digest] = blob
+
+    async def _forget_after_audit(self, effect: ForgetBlob) -> None:
+        await self._driver.wait_until(lambda: not self._driver.core.is_audited(effect.blob))
+        if effect.blob.digest not in self._accepted:
+            self._forget(effect)
 
     async def _delete_all(self) -> None:
         while batch := list(self._to_delete.values()):

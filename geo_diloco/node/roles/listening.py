@@ -6,7 +6,6 @@ The state machine decides whether it serves or follows. The handlers for both st
 from __future__ import annotations
 
 import asyncio
-import shlex
 import time
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
@@ -58,6 +57,7 @@ from geo_diloco.runtime.discovery.dht import Directory
 from geo_diloco.runtime.net.signing import sign_requests
 from geo_diloco.runtime.transfer.context import TransferContext
 from geo_diloco.runtime.wire.status import RunStatus
+from geo_diloco.system import quote
 from geo_diloco.training.lifecycle.heap import release_free_memory
 from geo_diloco.tuning.tuner import Tuner
 
@@ -229,6 +229,7 @@ class ListeningNode(Node):
         self._spawn(self.rollback.watch(), name="loss")
         self._spawn(self._evaluation.archive_periodically(self.driver), name="archive")
         self._spawn(self._evaluation.follow_rollbacks(self.driver), name="rollbacks")
+        self._spawn(self._evaluation.follow_accelerators(self.driver), name="accelerators")
         self._spawn(self._follow_extensions(), name="extensions")
         self._start_tasks(first)
         self._spawn(self._maintain(self.compactor.proof), name="maintenance")
@@ -337,7 +338,7 @@ class ListeningNode(Node):
     def _damage_text(self) -> str:
         """Return the cause and remedy of lost data that holds up the run, as `status` gives them."""
         found = None if self.core.chain.damage is None else damage_problem(RunStatus.parse(self.status()))
-        folder = shlex.quote(str(self.ctx.run_dir.root))
+        folder = quote(str(self.ctx.run_dir.root))
         return "" if found is None else f"{found.cause} {found.remedy.replace('RUN_DIR', folder)}"
 
     async def _report_damage(self) -> None:
@@ -417,9 +418,7 @@ class ListeningNode(Node):
     def _parting_text(self, *, has_served: bool) -> str:
         """Describe how the run continues without this peer, and how the peer can rejoin."""
         core, folder = self.core, self.ctx.run_dir
-        rejoin = (
-            f"`geo-diloco start {shlex.quote(str(folder.root))}`" if folder.key.exists() else "repeat the join command"
-        )
+        rejoin = f"`geo-diloco start {quote(str(folder.root))}`" if folder.key.exists() else "repeat the join command"
         if self._why_finished() is not None:
             return "the run is finished: this peer is not needed any more"
         if core.serves:

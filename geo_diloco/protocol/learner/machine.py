@@ -56,6 +56,9 @@ from geo_diloco.protocol.learner.uploads import Uploads
 from geo_diloco.protocol.messages import (
     Activity,
     Allotment,
+    Audited,
+    AuditReport,
+    AuditRequest,
     Backlog,
     BlobRef,
     Collector,
@@ -79,6 +82,7 @@ from geo_diloco.protocol.metrics import MetricValue, selected_metric, update_met
 from geo_diloco.protocol.plan import DeclaredWork, closing_codec
 from geo_diloco.protocol.reasons import Text, Why, all_of, code_of
 from geo_diloco.protocol.schedule import PROGRESS_MS, progress_due_ms
+from geo_diloco.protocol.screening.audits import INPUTS_MAX
 from geo_diloco.protocol.shares.holder import ShareHolder
 from geo_diloco.protocol.status import FragmentTokens, TrainingStatus
 
@@ -126,6 +130,10 @@ class LearnerMachine:
         self._loss: float | None = None
         self._heldout: tuple[float, float] | None = None
         self._evaluation_offer: EvaluationOffer = "none"
+        self._is_accelerated = False
+        self.is_auditing = False
+        self._audit_number = 0
+        """Of the request that is being answered, or 0 if that came on an earlier connection."""
         self._evaluation_request: EvaluationRequest | None = None
         """A request whose commits this learner has yet to adopt."""
         self._workload: DeclaredWork | None = None
@@ -219,6 +227,7 @@ class LearnerMachine:
         """
         self._syncer, self._branch, self._term = syncer, branch, term
         self._progress_at = None
+        self._audit_number = 0
         effects: list[Effect] = []
         if welcome.resume_step > self.step and not self.started:
             for account in self.accounts:
@@ -693,6 +702,7 @@ class LearnerMachine:
 
     def evaluation_offered(self, event: EvaluationOffered) -> list[Effect]:
         self._evaluation_offer = event.offer
+        self._is_accelerated = event.is_accelerated
         return self._send_if_connected(self._progress()) if self.limit.syncer_sets_limits else []
 
     def evaluation_requested(self, request: EvaluationRequest) -> list[Effect]:
@@ -710,6 +720,20 @@ class LearnerMachine:
     def request_evaluated(self, event: RequestEvaluated) -> list[Effect]:
         report = EvaluationReport(seq=event.seq, loss=event.loss)
         return self._send_if_connected(report) if self.limit.syncer_sets_limits else []
+
+    def audit_requested(self, request: AuditRequest) -> list[Effect]:
+        audit = request.audit
+        is_valid = 0 <= audit.fragment < len(self.accounts) and len(audit.inputs) <= INPUTS_MAX
+        if self.is_auditing or not (is_valid and self._is_accelerated):
+            return self._send_if_connected(AuditReport(result=Audited(audit.fragment, ()), number=request.number))
+        self.is_auditing = True
+        self._audit_number = request.number
+        return [audit]
+
+    def audited(self, result: Audited) -> list[Effect]:
+        self.is_auditing = False
+        report = AuditReport(result=result, number=self._audit_number)
+        return self._send_if_connected(report) if report.number else []
 
     def workload_declared(self, event: WorkloadDeclared) -> list[Effect]:
         self._workload = event.workload
@@ -752,6 +776,7 @@ class LearnerMachine:
             activity=self._activity,
             heldout=self._heldout,
             evaluates=self._evaluation_offer if self.limit.syncer_sets_limits else "none",
+            is_accelerated=self._is_accelerated,
             workload=self._workload,
             metrics=self._take_metrics(),
             backlog=self._reported_backlog,

@@ -8,7 +8,7 @@ from statistics import median_low
 from geo_diloco.manifest import MonoMs, PeerId
 from geo_diloco.protocol.effects import Audit, MergeInput
 from geo_diloco.protocol.events import Audited
-from geo_diloco.protocol.screening.conduct import STRIKES_PER_AUDIT, Conduct
+from geo_diloco.protocol.screening.conduct import HARM_BAD, STRIKES_PER_AUDIT, Conduct
 from geo_diloco.protocol.screening.evidence import DeltaEvidence
 
 INPUTS_MAX = 3
@@ -50,18 +50,28 @@ class Auditor:
         return [Audit(chosen[0].claim.id.fragment, tuple(inputs))]
 
     def finished(self, event: Audited, now: MonoMs) -> None:
+        """Take the result of the syncer or a collector."""
+        self._conclude([event], now, is_trusted=True)
+
+    def learners_finished(self, results: Sequence[Audited], now: MonoMs) -> None:
+        """Take the lower median of learners' results. One learner's word can withhold work, but not exclude anybody."""
+        self._conclude(results, now, is_trusted=False)
+
+    def _conclude(self, results: Sequence[Audited], now: MonoMs, *, is_trusted: bool) -> None:
         pending, self._pending = self._pending, []
         if not pending:
             return
         self._next_at = now + PAUSE_FACTOR * (now - self._began)
         for _, conduct in pending:  # also without a result, because some models cannot be audited
             conduct.probation = max(0, conduct.probation - 1)
-        if len(event.losses) != len(pending) + 1 or (before := event.losses[0]) is None:
+        findings = [each for each in map(_relative_changes, results) if len(each) == len(pending)]
+        if not findings:
             return
-        changes = self._changes.setdefault(event.fragment, {})
-        for (peer, _), after in zip(pending, event.losses[1:], strict=True):
+        change_max = 1.0 if is_trusted or len(findings) > 1 else HARM_BAD
+        changes = self._changes.setdefault(results[0].fragment, {})
+        for index, (peer, _) in enumerate(pending):
             changes.pop(peer, None)
-            changes[peer] = 1.0 if after is None else min(1.0, (after - before) / max(1.0, abs(before)))
+            changes[peer] = min(change_max, median_low(each[index] for each in findings))
         while len(changes) > CHANGES_KEPT:
             del changes[next(iter(changes))]
         compared = [peer for peer, _ in pending]
@@ -78,3 +88,10 @@ class Auditor:
                 conduct.probation = conduct.probation if conduct.raises_loss else 0
                 conduct.bad_grades_left, conduct.audited = STRIKES_PER_AUDIT, self._number
         self._number += 1
+
+
+def _relative_changes(result: Audited) -> list[float]:
+    """Return by how much each audited delta changes the loss, or nothing if that is unknown."""
+    if not result.losses or (before := result.losses[0]) is None:
+        return []
+    return [1.0 if after is None else (after - before) / max(1.0, abs(before)) for after in result.losses[1:]]

@@ -1,4 +1,4 @@
-"""Have learners measure the held-out loss, where the syncer is too slow for the model.
+"""Have learners measure the held-out loss, where the syncer is too slow or they have accelerators for a large model.
 
 One request is open at a time. It goes to three learners, whose median is recorded, or to one if fewer offer. Without
 any, the syncer measures as usual.
@@ -31,6 +31,8 @@ class Delegation:
         self._ledger = ledger
         self._membership = membership
         self.is_wanted = False
+        self.is_model_large = False
+        self._accelerated: dict[PeerId, Member] = {}
         self.newest: LearnerLoss | None = None
         self.deadline: MonoMs | None = None
         self._request: EvaluationRequest | None = None
@@ -52,11 +54,29 @@ class Delegation:
         return self._measured_commits == self._ledger.num_commits
 
     @property
+    def uses_accelerators(self) -> bool:
+        """Whether the syncer's CPU is to leave the model alone, even while those learners pause or recover."""
+        return self.is_model_large and any(map(self._is_present, self._accelerated.values()))
+
+    @property
+    def knows_devices(self) -> bool:
+        """Whether it is known who should run a large model. A learner makes its offer before its first step."""
+        return self.uses_accelerators or any(each.step and each.step_time_us for each in self._membership.connected())
+
+    def progressed(self, member: Member) -> None:
+        if member.is_accelerated and self._accelerated.get(member.peer) is not member:
+            self._accelerated = {peer: each for peer, each in self._accelerated.items() if self._is_present(each)}
+            self._accelerated[member.peer] = member
+
+    def auditors(self) -> list[Member]:
+        return list(filter(self._can_measure, self._accelerated.values()))
+
+    @property
     def is_in_charge(self) -> bool:
         """Whether the syncer need not measure the current Theta itself."""
         if self.is_open or self.is_up_to_date:
             return True
-        if not self.is_wanted or self._final_attempts >= FINAL_ATTEMPTS_MAX:
+        if not (self.is_wanted or self.uses_accelerators) or self._final_attempts >= FINAL_ATTEMPTS_MAX:
             return False
         return any(map(self._can_measure, self._asked)) or any(map(self._can_measure, self._membership.connected()))
 
@@ -65,18 +85,19 @@ class Delegation:
         return self._request if any(each.peer == peer for each in self._asked) else None
 
     def candidates(self) -> list[Member]:
-        """Return the learners that can measure: reliable ones first, then those with an exact base, then by speed."""
+        """Return the learners that can measure: the most suitable first, and of those the fastest."""
 
-        def rank(member: Member) -> tuple[bool, bool, float]:
+        def rank(member: Member) -> tuple[object, float]:
             token_us = member.step_time_us / max(1, member.batch) or math.inf
-            return member.missed_evaluation, member.evaluates != "exact", token_us
+            return _drawbacks(member), token_us
 
         return sorted(filter(self._can_measure, self._membership.connected()), key=rank)
 
     def _can_measure(self, member: Member) -> bool:
-        if member.evaluates == "none" or not (member.connected and member.is_active):
-            return False
-        is_current = self._membership.get(member.peer) is member
+        return member.evaluates != "none" and member.is_active and self._is_present(member)
+
+    def _is_present(self, member: Member) -> bool:
+        is_current = member.connected and self._membership.get(member.peer) is member
         return is_current and self._membership.standings.get(member.peer).state == "accepted"
 
     def request_if_due(self, spec: EvalSpec, now: MonoMs, *, is_final: bool) -> list[Effect]:
@@ -85,11 +106,7 @@ class Delegation:
             return []
         candidates = self.candidates()
         best = candidates[0]
-        alike = [
-            each
-            for each in candidates
-            if each.evaluates == best.evaluates and each.missed_evaluation == best.missed_evaluation
-        ]
+        alike = [each for each in candidates if _drawbacks(each) == _drawbacks(best)]
         self._asked = alike[:EVALUATORS_MAX] if len(alike) >= EVALUATORS_MAX else [best]
         for member in self._asked:
             member.is_evaluating = True
@@ -144,8 +161,10 @@ class Delegation:
         self._request = self.deadline = None
         self._took_ms = now - self._asked_at
         if self._is_abandoned or not self._losses:
-            if any(each not in self._asked and not each.missed_evaluation for each in self.candidates()):
-                self._asked_at = None  # another learner can try at once
+            has_other = any(each not in self._asked and not each.missed_evaluation for each in self.candidates())
+            lacks_first_loss = self.uses_accelerators and self._ledger.num_commits == 0
+            if has_other or lacks_first_loss:
+                self._asked_at = None  # the next attempt need not wait
             return None
         self._measured_commits = request.commits
         loss = median_high(self._losses.values())
@@ -164,3 +183,8 @@ class Delegation:
 
     def _send(self, member: Member, message: Message) -> Send:
         return Send(member.peer, self._ledger.branch, self._ledger.term, message)
+
+
+def _drawbacks(member: Member) -> tuple[bool, bool, bool]:
+    """Return what speaks against asking this learner, the gravest first."""
+    return member.missed_evaluation, not member.is_accelerated, member.evaluates != "exact"

@@ -36,6 +36,7 @@ from geo_diloco.protocol.events import (
 )
 from geo_diloco.protocol.messages import (
     Amendment,
+    Audit,
     AuditReport,
     Collector,
     Commit,
@@ -74,6 +75,7 @@ from geo_diloco.protocol.status import (
     Waiting,
 )
 from geo_diloco.protocol.syncer.allocator import ShareAllocator
+from geo_diloco.protocol.syncer.audit_panel import AuditPanel
 from geo_diloco.protocol.syncer.budget import unmerged_tokens
 from geo_diloco.protocol.syncer.cadence import Cadence
 from geo_diloco.protocol.syncer.closing import Closing
@@ -134,6 +136,7 @@ class SyncerMachine:
         self.amendment_queue = AmendmentQueue(term_info.run, manifest_rules, ledger, self._stop_rule)
         self._evaluation_schedule = EvaluationSchedule(rules.evaluation)
         self.delegation = Delegation(ledger, self._membership)
+        self.audit_panel = AuditPanel()
         self.deadline: MonoMs | None = None
 
     # -- start and end ----------------------------------------------------------------------------------------
@@ -180,6 +183,7 @@ class SyncerMachine:
                 return self._evaluated(event)
             case EvaluationTimed():
                 self.delegation.is_wanted = event.is_slow
+                self.delegation.is_model_large = event.is_large
                 return []
             case PlanProposed():
                 return self._plan_proposed(event)
@@ -313,7 +317,7 @@ class SyncerMachine:
             if self._rollback_queue.hold_reason:
                 self._roll_back()
             elif not self._draining:
-                effects += self._advance_rounds(now)
+                effects += self._delegate_audits(self._advance_rounds(now), now)
                 self._review_released_plan(now)
                 if self._closing.is_under_way:
                     self.delegation.abandon()
@@ -338,6 +342,17 @@ class SyncerMachine:
             effects += self._rounds.open_due(now, scheduled_max=self._closing.scheduled_rounds_max())
         return effects + self._collectors.route(self._rounds.close_due(now, ending=ending), now)
 
+    def _delegate_audits(self, effects: list[Effect], now: MonoMs) -> list[Effect]:
+        """Replace the syncer's own audit with requests to learners that have accelerators, and take their results."""
+        audit = next((each for each in effects if isinstance(each, Audit)), None)
+        if audit is not None and self.delegation.uses_accelerators:
+            auditors = [] if self._closing.has_begun else self.delegation.auditors()
+            effects.remove(audit)
+            effects += [self._send(*each) for each in self.audit_panel.open(audit, auditors, now).items()]
+        if (results := self.audit_panel.conclude(now)) is not None:
+            self._weight_policy.screen.auditor.learners_finished(results, now)
+        return effects
+
     def _roll_back(self) -> None:
         if not (self._draining or self._rounds.is_merging()):
             self._rounds.cancel_all()
@@ -357,6 +372,7 @@ class SyncerMachine:
             self._collectors.deadline,
             self._evaluation_schedule.deadline,
             self.delegation.deadline,
+            self.audit_panel.deadline,
             self._membership.next_share_expiry(),
             self._stop_rule.deadline,
             self._scripts_end_at(),
@@ -493,6 +509,7 @@ class SyncerMachine:
         match message:
             case Progress():
                 self._membership.progress(sender, message, now)
+                self.delegation.progressed(member)
                 self.scoreboard.report(member, message.metrics)
                 if member.trains and message.workload not in (None, member.workload):
                     member.workload = message.workload
@@ -520,6 +537,8 @@ class SyncerMachine:
                 return effects if checked is None else self._checked(checked, now)
             case MergeReport():
                 return self._collectors.merge_reported(sender, message.result, now)
+            case AuditReport() if message.number:
+                self.audit_panel.reported(member, message, now)
             case AuditReport():
                 return self._collectors.audit_reported(sender, message.result, now)
             case _:

@@ -119,6 +119,10 @@ class Member:
     missed_closing: bool = False
     """Whether a closing round waited for the learner in vain. Its backlog is then ignored until it delivers."""
     evaluates: EvaluationOffer = "none"
+    is_accelerated: bool = False
+    last_audit: int = 0
+    """The number of the last `AuditRequest` to this learner."""
+    missed_audit: bool = False
     is_evaluating: bool = False
     """Whether the learner owes an answer to an `EvaluationRequest` on this connection. It takes no steps meanwhile."""
     missed_evaluation: bool = False
@@ -367,6 +371,7 @@ class Membership:
             member.last_seen_at = now
             member.previous_step_time_us = member.step_time_us
         member.evaluates = progress.evaluates if member.obeys_limits else "none"
+        member.is_accelerated = progress.is_accelerated and member.obeys_limits
         was_waiting = member.is_waiting
         member.backlog = progress.backlog if member.obeys_limits else None
         if member.is_waiting != was_waiting:

@@ -74,7 +74,7 @@ from geo_diloco.runtime.transfer.context import BandwidthLimits
 from geo_diloco.runtime.wire.authorization import Principal
 from geo_diloco.runtime.wire.cache import CacheKey
 from geo_diloco.runtime.wire.identity import Identity
-from geo_diloco.runtime.wire.samples import SAMPLE_BYTES_MAX, ExactScore, LearnerSample, SampledAnswers
+from geo_diloco.runtime.wire.samples import SAMPLE_BYTES_MAX, LearnerSample, Sample
 from geo_diloco.runtime.wire.signed import MESSAGE_LINE_BYTES_MAX, ORDER_BYTES_MAX, Order, Signed, open_order
 from geo_diloco.runtime.wire.status import RelayInfo
 from geo_diloco.system.local_socket import SOCKET_PORT, socket_name
@@ -124,7 +124,7 @@ class ServerPort(BlobPort, Protocol):
     def description(self, offered: Description, author: PeerId | None) -> Description:
         """Return a script run's description, after taking what it lacks from `offered`. May raise Refusal."""
 
-    def sampled(self, answers: SampledAnswers | ExactScore, author: PeerId | None) -> None:
+    def sampled(self, answers: Sample, author: PeerId | None) -> None:
         """Take the answers that a learner has generated for the report. May raise Refusal."""
 
     @property

@@ -120,6 +120,11 @@ class PeerRelease:
         return not self.is_before("0.12.0")
 
     @property
+    def knows_accelerators(self) -> bool:
+        """Whether the release accepts a `Progress` that says that the learner has an accelerator."""
+        return not self.is_before("0.13.0")
+
+    @property
     def knows_ended_scripts(self) -> bool:
         """Whether the release accepts a `Goodbye` that says that the script has ended."""
         return not self.is_before("0.12.0")

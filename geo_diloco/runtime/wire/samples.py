@@ -44,7 +44,18 @@ class ExactScore(_SampleModel):
         return self.right / self.rows
 
 
-class LearnerSample(RootModel[SampledAnswers | ExactScore]):
+class MeasuredDetails(_SampleModel):
+    """The answers to the manifest's prompts at one commit, and the held-out loss of each source of a mixture."""
+
+    at_commit: int
+    texts: list[_Text]
+    by_source: list[float | None]
+
+
+Sample = SampledAnswers | ExactScore | MeasuredDetails
+
+
+class LearnerSample(RootModel[Sample]):
     """What a learner sends when it measures for the syncer."""
 
     model_config = ConfigDict(defer_build=True)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 from importlib import import_module
 from pathlib import Path
@@ -15,6 +16,7 @@ from geo_diloco.training.checkpoint.saving import write_shards
 from geo_diloco.training.checkpoint.store import LearnerCheckpoint, open_checkpoint
 from geo_diloco.training.distributed.calls import RankCalls, mark_shared
 from geo_diloco.training.distributed.files import RankFiles
+from geo_diloco.training.distributed.solo import SoloPasses
 from geo_diloco.training.distributed.weights import DistributedWeights
 from geo_diloco.training.state.fsdp import reshard
 from geo_diloco.training.state.local import Optimizers, TrainingState
@@ -31,6 +33,7 @@ class DistributedState(TrainingState):
         super().__init__(model, optimizers, layout, weights=partial(_OrderedWeights, calls, model))
         import_module("geo_diloco.training.checkpoint.shard_storage")  # slow; must not count as a checkpoint's pause
         self._calls, self._files = calls, files
+        self.solo = SoloPasses(model, calls)
         self.saved.set_rank(calls.group.rank, calls.group.size)
         self.write_shards = partial(calls.order, "write_shards")
         calls.operations.update(
@@ -73,6 +76,12 @@ class DistributedState(TrainingState):
 
     def restore(self, checkpoint: LearnerCheckpoint) -> None:
         self._calls.order("restore", checkpoint.path)
+
+    def shared(self, function: Callable[[], None]) -> Callable[[], None]:
+        """Register a function on every rank. Return the call with which rank 0 runs it on all of them."""
+        name = function.__name__
+        self._calls.operations[name] = partial(self._calls.gather, name, function)
+        return partial(self._calls.order, name)
 
     def _on_all_ranks(self, method: str, *arguments: object) -> list[Any]:
         return list(self._calls.order("local", method, *arguments))

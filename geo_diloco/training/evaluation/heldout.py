@@ -239,7 +239,7 @@ class Evaluator:
         if not self.can_measure(model):
             return None
         batches = self.batches()
-        loss = heldout_loss(model, [audit_batch(batches)] if any(map(len, batches)) else [])
+        loss = heldout_loss(model, _split(audit_batch(batches), self._pass_tokens) if any(map(len, batches)) else [])
         return loss if math.isfinite(loss) else None
 
     def _until_stopped(self, batches: Iterable[Batch], before_pass: Callable[[], None]) -> Iterator[Batch]:

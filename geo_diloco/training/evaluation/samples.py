@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -22,10 +24,12 @@ from geo_diloco.training.evaluation.rows import (
     HeldoutRows,
     answer_splitter,
 )
+from geo_diloco.training.lifecycle.memory import empty_caches, is_out_of_memory
 from geo_diloco.training.models.conversation import greedy_options
 from geo_diloco.training.models.pretrained import context_length
 
 NEW_TOKENS_MAX = 48
+ANSWER_CHARACTERS_MAX = 2000
 GENERAL_TOKENS = 20
 """Enough for the word that makes an answer to a general question right."""
 FORM_ROWS = 32
@@ -45,11 +49,12 @@ def has_report(manifest: RunManifest) -> bool:
     return model.pretrained is not None and not model.from_scratch and manifest.data.own is None
 
 
-def generate_answers(model: Any, manifest: RunManifest, assets: Path) -> list[str]:
+def generate_answers(model: Any, manifest: RunManifest, assets: Path, deadline: float = math.inf) -> list[str]:
     """Continue each prompt greedily. In a chat run, a prompt is a user's message. Raises whatever the model does."""
     with answer_splitter(manifest, assets) as splitter:
         prompts = map(splitter.prompt, manifest.evaluation.prompts)
-        return [splitter.text(_generate(model, manifest, [each], NEW_TOKENS_MAX)[0].tokens) for each in prompts]
+        outputs = [_generate(model, manifest, deadline, [each], NEW_TOKENS_MAX)[0] for each in prompts]
+        return [splitter.text(each.tokens)[:ANSWER_CHARACTERS_MAX] for each in outputs]
 
 
 class ReportSampler:
@@ -74,12 +79,20 @@ class ReportSampler:
         hits = self._evaluator.hits()
         return self.rows.score(hits, commit) if len(hits) and has_report(self._manifest) else None
 
-    def answers(self, model: Any, commits: int) -> dict[str, Any]:
+    def details(self, model: Any, commits: int, deadline: float) -> dict[str, Any] | None:
+        """Return the fields of `MeasuredDetails` for the evaluator's last measurement, if the run has any."""
+        manifest = self._manifest
+        texts = generate_answers(model, manifest, self._assets, deadline) if manifest.evaluation.prompts else []
+        by_source = self._evaluator.by_source
+        return {"at_commit": commits, "texts": texts, "by_source": by_source} if texts or by_source else None
+
+    def answers(self, model: Any, commits: int, deadline: float = math.inf) -> dict[str, Any]:
         """Return the fields of `SampledAnswers`.
 
         The work is bounded by the number and length of the prompts, and by `SLOW_S` for each of at most three batches.
         """
         manifest = self._manifest
+        generate = partial(_generate, model, manifest, deadline)
         examples = self.rows.shown
         count = min(NEW_TOKENS_MAX, max([GENERAL_TOKENS, *map(_room, examples)]))
         asks_questions = manifest.data.chat is not None
@@ -88,11 +101,11 @@ class ReportSampler:
             general = list(map(splitter.prompt, questions))
             own = [each.prompt for each in examples]
             if max(map(len, own), default=0) <= 2 * len(general[0]):  # each step reads all weights, so share the steps
-                outputs = _generate(model, manifest, own + general, count)
+                outputs = generate(own + general, count)
             else:
-                outputs = _generate(model, manifest, own, count) + _generate(model, manifest, general, GENERAL_TOKENS)
+                outputs = generate(own, count) + generate(general, GENERAL_TOKENS)
             texts = [splitter.text(each.tokens)[:SHOWN_CHARACTERS_MAX] for each in outputs]
-            valid = self._check_form(model, splitter) if commits and self.rows.form != "text" else []
+            valid = self._check_form(model, splitter, deadline) if commits and self.rows.form != "text" else []
 
         def ends(example: HeldoutExample, output: Generated) -> bool | None:
             has_had_room = example.is_chat and _room(example) <= count
@@ -106,7 +119,7 @@ class ReportSampler:
             "valid": valid,
         }
 
-    def _check_form(self, model: Any, splitter: AnswerSplitter) -> list[bool]:
+    def _check_form(self, model: Any, splitter: AnswerSplitter, deadline: float) -> list[bool]:
         """Return for some rows whether the answer is valid JSON, or a valid call. Empty if that takes too long."""
         form = self.rows.form
         fitting = [each for each in self.rows.scored if _room(each) <= FORM_TOKENS_MAX]
@@ -117,7 +130,7 @@ class ReportSampler:
         size = max(1, BATCH_TOKENS_MAX // (count + max(len(each.prompt) for each in examples)))
         prompts = sorted((each.prompt for each in examples[:size]), key=len, reverse=True)
         try:
-            outputs = _generate(model, self._manifest, prompts, count)
+            outputs = _generate(model, self._manifest, deadline, prompts, count)
         except TimeoutError:
             return []
         return [is_valid(splitter.text(each.tokens), form) for each in outputs]
@@ -128,8 +141,25 @@ def _room(example: HeldoutExample) -> int:
     return len(example.answer) * 3 // 2 + 2
 
 
-def _generate(model: Any, manifest: RunManifest, prompts: Sequence[list[int]], count: int) -> list[Generated]:
-    """Continue the prompts greedily in one batch. Raises TimeoutError if that takes longer than `SLOW_S`."""
+def _generate(
+    model: Any, manifest: RunManifest, deadline: float, prompts: Sequence[list[int]], count: int
+) -> list[Generated]:
+    """Continue the prompts greedily, in as few batches as fit the device."""
+    try:
+        return _generate_batch(model, manifest, deadline, prompts, count)
+    except (RuntimeError, MemoryError) as error:
+        if len(prompts) == 1 or not is_out_of_memory(error):
+            raise
+    empty_caches([next(model.parameters()).device])
+    middle = len(prompts) // 2
+    halves = prompts[:middle], prompts[middle:]
+    return [each for half in halves for each in _generate(model, manifest, deadline, half, count)]
+
+
+def _generate_batch(
+    model: Any, manifest: RunManifest, deadline: float, prompts: Sequence[list[int]], count: int
+) -> list[Generated]:
+    """Raises TimeoutError after `SLOW_S`, or when the monotonic clock reaches `deadline`."""
     limit = context_length(manifest.model) or 1 << 20
     count = min(count, limit // 2)
     width = min(limit - count, max(map(len, prompts)), max(PROMPT_TOKENS_MAX, len(prompts[0])))
@@ -138,13 +168,13 @@ def _generate(model: Any, manifest: RunManifest, prompts: Sequence[list[int]], c
     mask = torch.tensor([([0] * width + [1] * len(each))[-width:] for each in prompts], device=device)
     # With bytes, the config's special tokens are ordinary ones.
     stop_tokens = None if manifest.data.tokenizer == "bytes" else model.generation_config.eos_token_id
-    options = greedy_options(model, count) | {"eos_token_id": stop_tokens}
+    options = greedy_options(model, count) | {"eos_token_id": stop_tokens, "synced_gpus": False}
     # A founder measures at low priority, and may wait long for a processor. Waiting for an accelerator counts.
     clock = time.thread_time if device.type == "cpu" else time.monotonic
-    deadline = clock() + SLOW_S
+    began = clock()
 
     def check_time(*_: object, **__: object) -> bool:
-        if clock() > deadline:
+        if clock() - began > SLOW_S or time.monotonic() > deadline:
             raise TimeoutError(f"this machine needs more than {SLOW_S:.0f} s for them")
         return False
 

@@ -9,7 +9,9 @@ from typing import Any, Protocol
 from torch import Tensor
 
 from geo_diloco.common.observability import Level
+from geo_diloco.manifest import FragmentId
 from geo_diloco.protocol.events import Event
+from geo_diloco.protocol.messages import EvaluationRequest
 from geo_diloco.training.checkpoint.store import WriteShards
 from geo_diloco.training.learner.replica import Merge
 
@@ -90,6 +92,17 @@ class RunSchedule:
     """`batch_size` in tokens, which may be less than a sequence."""
 
 
+@dataclass(frozen=True, eq=False)
+class AuditJob:
+    """An audit whose deltas have arrived."""
+
+    fragment: FragmentId
+    theta: Tensor
+    """The fragment before those deltas were merged."""
+    losses: Callable[[Callable[[Tensor], object], Callable[[], float | None]], tuple[float | None, ...]]
+    """Takes a function that loads the fragment, and one that measures the model. Returns the losses of `Audited`."""
+
+
 class NodePort(Protocol):
     """The training thread's interface to the node. The executor's worker may also call `sampled` and `adopted`."""
 
@@ -112,6 +125,10 @@ class NodePort(Protocol):
     @property
     def is_saving(self) -> bool:
         """Whether a checkpoint is still being written."""
+
+    evaluation_request: EvaluationRequest | None
+    audit: AuditJob | None
+    """The learner resets this to None when it takes the job."""
 
     @property
     def token_limit(self) -> int | None:

@@ -16,7 +16,7 @@ from geo_diloco.manifest import FragmentId, Version
 from geo_diloco.protocol.events import Adopted, Event, SampleTaken, Saved, StepDone
 from geo_diloco.protocol.messages import EvaluationRequest
 from geo_diloco.training.checkpoint.store import WriteShards, copy_state
-from geo_diloco.training.learner.port import SampleOrder
+from geo_diloco.training.learner.port import AuditJob, SampleOrder
 
 
 @dataclass(frozen=True, eq=False)
@@ -38,6 +38,7 @@ class Reporter:
     is_saving = False
     token_limit: int | None = None
     evaluation_request: EvaluationRequest | None = None
+    audit: AuditJob | None = None
 
     def note(self, topic: str, text: str, level: Level = "info") -> None:
         """Write a message to the log. By default there is none, and the message is dropped."""

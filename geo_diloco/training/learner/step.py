@@ -34,7 +34,6 @@ from geo_diloco.protocol.events import (
     WorkDiscarded,
     WorkloadDeclared,
 )
-from geo_diloco.protocol.messages import EvaluationRequest
 from geo_diloco.protocol.metrics import selected_metric
 from geo_diloco.protocol.plan import SAMPLES_MAX, DeclaredWork
 from geo_diloco.protocol.schedule import lockstep_duties
@@ -174,8 +173,7 @@ class Learner:
         self._noted_own_schedule = setup.manifest.script is not None
         self._beta1 = setup.manifest.inner.betas[0]
         self._sizer: StepSizer | None = None
-        self._evaluate: Callable[[EvaluationRequest], None] | None = None
-        self._last_request: EvaluationRequest | None = None
+        self._evaluate: Callable[[], bool] | None = None
         self._loss: float | None = None
         self._first_tokens = self.num_tokens
         self._first_step = self.num_steps
@@ -243,18 +241,14 @@ class Learner:
         if is_large and self.replica.weights.device.type == "cpu":
             release_free_memory()
 
-    def _answer_requests_with(self, evaluate: Callable[[EvaluationRequest], None]) -> NodePort:
-        """Have `evaluate` called between steps for each request of the syncer. Return the port for its answers."""
+    def _answer_requests_with(self, evaluate: Callable[[], bool]) -> NodePort:
+        """Have `evaluate` called between steps, and return the port. It returns whether the syncer had a request."""
         self._evaluate = evaluate
         return self._port
 
     def _evaluate_if_asked(self) -> None:
-        request = getattr(self._port, "evaluation_request", None)
-        if self._evaluate is None or request is None or request is self._last_request or self.should_stop():
-            return
-        self._last_request = request
-        self._evaluate(request)
-        self._step_started_at = self._setup.clock()
+        if self._evaluate is not None and not self.should_stop() and self._evaluate():
+            self._restart_step_clock()
 
     def _wait_for_next_step(self) -> bool:
         """Block while the peer is paused or at its limit. Return True if training should end."""

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass
 from functools import lru_cache, partial
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol, cast
 
 import torch
 from torch import Tensor, nn
@@ -22,6 +22,8 @@ from geo_diloco.errors import ConfigError, ModelError, ResourceError
 from geo_diloco.manifest import InnerSpec
 from geo_diloco.training.chat.batch import Batch, MaskedBatch, at_full_length, loss_weight, split_batch
 from geo_diloco.training.devices import accelerator_type
+from geo_diloco.training.distributed.learner import DistributedLearner
+from geo_diloco.training.evaluation.requested import PassSettings, offer_evaluation
 from geo_diloco.training.evaluation.site import EvaluatingPeer, EvaluationSettings, site_evaluation
 from geo_diloco.training.learner.step import Learner
 from geo_diloco.training.lifecycle.interrupts import StepInterrupted, checks_between_layers, layers_of
@@ -37,6 +39,7 @@ from geo_diloco.training.state.muon import MuonWithAdamW, hidden_matrices, make_
 
 if TYPE_CHECKING:
     from geo_diloco.training.distributed.parallel import ParallelPasses
+    from geo_diloco.training.distributed.state import DistributedState
 
 
 class LoopSettings(EvaluationSettings, Protocol):
@@ -138,7 +141,15 @@ def _train(peer: TrainingPeer, on_start: Callable[[], None]) -> TrainingSummary:
     began = time.perf_counter()
     passes = _make_passes(peer, learner, precision)
     learner._restart_step_clock()  # `on_start` may have waited for other learners
-    site = site_evaluation(peer, learner, lambda: mixed_precision(peer.device, precision.dtype))
+
+    def leave_float16() -> None:
+        precision.use_float32(model)
+        passes.halve_micro_batch()
+        learner.warn("precision", "the model overflows float16; continuing in float32, which is slower")
+
+    settings = PassSettings(lambda: mixed_precision(peer.device, precision.dtype), leave_float16)
+    site = site_evaluation(peer, learner, settings.precision)
+    _offer_evaluation(peer, learner, settings)
 
     def train_on(batch: Batch) -> Tensor | None:
         """Repeat the batch until its step is not skipped. Return its loss, or None if training should end."""
@@ -148,9 +159,7 @@ def _train(peer: TrainingPeer, on_start: Callable[[], None]) -> TrainingSummary:
                 return loss
             overflows_forward = not _is_parallel(peer) and not loss.isfinite()  # ranks have different losses
             if overflows_forward or precision.overflows_unscaled:
-                precision.use_float32(model)
-                passes.halve_micro_batch()
-                learner.warn("precision", "the model overflows float16; continuing in float32, which is slower")
+                leave_float16()
         return None
 
     with checks_between_layers(model, passes.check), fast_kernels(model):
@@ -171,6 +180,17 @@ def _train(peer: TrainingPeer, on_start: Callable[[], None]) -> TrainingSummary:
         seconds_inside=learner.seconds_inside,
         finish_reason=learner.finish_reason,
     )
+
+
+def _offer_evaluation(peer: TrainingPeer, learner: Learner, settings: PassSettings) -> None:
+    """Of several ranks, the first one measures."""
+    if not isinstance(learner, DistributedLearner):
+        offer_evaluation(peer, learner, settings)
+        return
+    state = cast("DistributedState", learner.state)
+    settings = PassSettings(settings.precision, state.shared(settings.leave_float16), state.solo.running)
+    if learner._inner is not None:
+        offer_evaluation(peer, learner._inner, settings)
 
 
 def _batches(peer: TrainingPeer) -> Iterable[Batch]:

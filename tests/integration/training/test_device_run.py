@@ -123,12 +123,18 @@ def test_a_card_too_small_for_four_bits_streams_the_base_through_a_pause(tmp_pat
 
 
 @pytest.mark.parametrize(("parallel", "dtype"), [("fsdp", "auto"), ("ddp", "float16")])
-def test_two_gpus_take_two_batches_in_half_precision(tmp_path, parallel, dtype):
+def test_two_gpus_take_two_batches_in_half_precision(tmp_path, monkeypatch, parallel, dtype):
+    """They also measure and answer for the founder."""
+    monkeypatch.setattr("geo_diloco.training.evaluation.cost.LARGE_PARAMETERS", 0)
     base, manifest = lora_run(tmp_path, stop=StopSpec(commits=12))
     with geo_diloco.found(manifest, run_dir=tmp_path / "founder") as founder:
         flags = ("--run-dir", tmp_path / "learner", "--parallel", parallel, "--dtype", dtype)
         with Torchrun(*ON_DEVICE, "join", founder.invite, *flags, env={"SIMULATED_DEVICE_COUNT": "2"}) as job:
             assert job.wait() == 0, job.output
+        status = founder.status()
+    assert status["heldout_measured_by"]
+    assert status["heldout"][0][1] == pytest.approx(heldout_loss(base, heldout_batches(manifest.data, 2)), abs=0.02)
+    assert status["samples"]["after"]["commits"] == status["commits"], job.output
     saved = load_learner(tmp_path / "learner" / "checkpoint")
     assert saved.tokens == saved.step * 2 * 32 > 0
     check_export(tmp_path, base, manifest)

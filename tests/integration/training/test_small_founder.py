@@ -36,4 +36,4 @@ def test_a_founder_without_memory_for_a_layer_never_runs_the_model(tmp_path, mon
     assert not entered
     assert status["curve"][-1][1] == status["commits"]
     assert status["heldout_measured_by"]
-    assert "nobody audits" in (tmp_path / "founder" / "log.jsonl").read_text()
+    assert "only GPUs audit" in (tmp_path / "founder" / "log.jsonl").read_text()

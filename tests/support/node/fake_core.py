@@ -18,6 +18,10 @@ class RecordingCore:
 
     deadline = None
     codecs_up = (UP,)
+    uses_accelerators = False
+
+    def is_audited(self, blob) -> bool:
+        return False
 
     def __init__(self) -> None:
         self.heard: list[Event] = []

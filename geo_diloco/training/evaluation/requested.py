@@ -1,0 +1,206 @@
+"""Measure, answer and audit on a learner, for a syncer that leaves the model to its learners."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from dataclasses import dataclass
+from functools import cached_property, partial
+from typing import Any
+
+import torch
+
+from geo_diloco.errors import GeoDilocoError, RankError
+from geo_diloco.protocol.events import Audited, EvaluationOffered, RequestEvaluated
+from geo_diloco.protocol.messages import EvaluationOffer, EvaluationRequest
+from geo_diloco.training.evaluation.cost import SLOW_S, is_slow_on_cpu
+from geo_diloco.training.evaluation.heldout import Evaluator
+from geo_diloco.training.evaluation.samples import ReportSampler, has_report
+from geo_diloco.training.evaluation.site import TIME_SHARE, EvaluatingPeer
+from geo_diloco.training.learner.port import AuditJob
+from geo_diloco.training.learner.step import Learner
+from geo_diloco.training.lifecycle.interrupts import StepInterrupted
+from geo_diloco.training.lifecycle.memory import empty_caches, is_out_of_memory
+from geo_diloco.training.models.hub import one_line
+
+RETRY_S_MIN = 5.0
+"""The shortest time for which a learner withdraws its offer after a failure."""
+ANSWERS_S = 3 * SLOW_S
+"""Generation ends this long after a measurement began, so that the loss arrives before its request expires."""
+
+
+@dataclass(frozen=True)
+class PassSettings:
+    """How the training loop runs its model."""
+
+    precision: Callable[[], AbstractContextManager[object]]
+    leave_float16: Callable[[], None]
+    alone: Callable[[], AbstractContextManager[object]] = nullcontext
+    """Lets the first of several ranks run the model by itself."""
+
+
+def offer_evaluation(peer: EvaluatingPeer, learner: Learner, passes: PassSettings) -> None:
+    """Offer to measure for the syncer, if the run has a corpus and this machine is fast enough."""
+    manifest = peer.manifest
+    has_corpus = manifest.data.own is None and manifest.model.factory is None
+    if not has_corpus or manifest.sync.lockstep:
+        return
+    trained = sum(learner.replica.layout.num_elements)
+    if peer.device.type != "cpu" or not is_slow_on_cpu(manifest, trained):
+        RequestedEvaluation(peer, learner, passes).offer()
+
+
+class RequestedEvaluation:
+    """Answers the syncer's requests inside `Learner.step`."""
+
+    def __init__(self, peer: EvaluatingPeer, learner: Learner, passes: PassSettings) -> None:
+        self._peer = peer
+        self._learner = learner
+        self._passes = passes
+        self._sequences = peer.manifest.evaluation.sequences
+        self._evaluator = Evaluator(peer.manifest, batches=lambda: peer._heldout(self._sequences))
+        self._last_request: EvaluationRequest | None = None
+        self._offers_again_at: float | None = None
+        self._first_answers: dict[str, Any] | None = None
+        self._port = learner._answer_requests_with(self._answer_pending)
+
+    @cached_property
+    def _sampler(self) -> ReportSampler:
+        return self._peer._report_sampler(self._evaluator)
+
+    @property
+    def _is_closing(self) -> bool:
+        return self._port.token_limit == 0
+
+    def offer(self) -> None:
+        self._offers_again_at = None
+        self._send_offer("quantized" if self._peer.config.quantize_base else "exact")
+
+    def _send_offer(self, offer: EvaluationOffer) -> None:
+        self._port.send(EvaluationOffered(offer, is_accelerated=self._peer.device.type != "cpu"))
+
+    def _answer_pending(self) -> bool:
+        """Return whether there was anything to do."""
+        port = self._port
+        if self._offers_again_at is not None and (self._is_closing or time.monotonic() >= self._offers_again_at):
+            self.offer()
+        request = port.evaluation_request
+        if request is not None and request is not self._last_request:
+            self._last_request = request
+            self._answer(request)
+        elif (job := port.audit) is not None:
+            port.audit = None
+            self._audit(job)
+        else:
+            return False
+        return True
+
+    def _yield_to_closing(self) -> None:
+        if self._is_closing:
+            raise StepInterrupted
+
+    @contextmanager
+    def _surviving(self, what: str, on_failure: Callable[[], None] = lambda: None) -> Iterator[None]:
+        """Training goes on after a failure in the block."""
+        try:
+            with suppress(StepInterrupted):
+                yield
+        except RankError:
+            raise
+        except (GeoDilocoError, RuntimeError, MemoryError) as error:
+            self._learner.warn("evaluation", f"this learner could not {what} this time: {one_line(error)}")
+            on_failure()
+
+    def _fitted(self, measure: Callable[[], float | None]) -> float | None:
+        """Measure in passes that fit the device."""
+        is_last_attempt = False
+        while True:
+            try:
+                with self._passes.precision():
+                    return measure()
+            except (RuntimeError, MemoryError) as error:
+                if is_last_attempt or not is_out_of_memory(error):
+                    raise
+            is_last_attempt = not self._evaluator.halve_passes()
+            empty_caches([self._peer.device])
+
+    # ---- audits
+
+    def _audit(self, job: AuditJob) -> None:
+        def measure() -> float | None:
+            self._yield_to_closing()
+            return self._fitted(partial(self._evaluator.sample, self._learner.model))
+
+        losses: tuple[float | None, ...] = ()
+        load = partial(self._learner.replica.weights.write, job.fragment)
+        with self._surviving("audit the learners' work"):
+            self._yield_to_closing()
+            with self._learner.run_weights(), self._passes.alone():
+                load(job.theta)
+                losses = job.losses(load, measure)
+            self._port.note("audit", "audited the learners' work for the syncer")
+        self._port.send(Audited(job.fragment, losses))
+
+    # ---- measurements
+
+    def _answer(self, request: EvaluationRequest) -> None:
+        def withdraw() -> None:
+            now = time.monotonic()
+            self._offers_again_at = now + max(RETRY_S_MIN, (now - began) / TIME_SHARE)
+            self._send_offer("none")
+
+        began = time.monotonic()
+        if request.sequences != self._sequences:
+            self._sequences = request.sequences
+            self._evaluator.read_again()
+        self.offer()  # the base may have gone to 4 bits since the last offer
+        with self._surviving("measure the held-out loss", withdraw), self._learner.run_weights(), self._passes.alone():
+            self._report(request, self._measure(request), deadline=began + ANSWERS_S)
+
+    def _measure(self, request: EvaluationRequest) -> float | None:
+        before_pass = (lambda: None) if request.is_final else self._yield_to_closing
+        measure = partial(self._evaluator.measure, self._learner.model, before_pass=before_pass)
+        loss = self._fitted(measure)
+        if loss is None and self._is_float16():  # the syncer would take an overflow for divergence
+            self._passes.leave_float16()
+            return self._fitted(measure)
+        return loss
+
+    def _is_float16(self) -> bool:
+        kind = self._peer.device.type
+        with self._passes.precision():
+            return torch.is_autocast_enabled(kind) and torch.get_autocast_dtype(kind) == torch.float16
+
+    def _report(self, request: EvaluationRequest, loss: float | None, deadline: float) -> None:
+        """The final loss ends the run, so it comes last. The time to the first one sets the pause before the second."""
+        model = self._learner.model
+        commits = request.commits
+
+        def answers() -> dict[str, Any] | None:
+            return self._sampler.answers(model, commits, deadline) if has_report(self._peer.manifest) else None
+
+        if loss is not None:
+            self._send_sample(lambda: self._sampler.score(commits))
+        if request.is_final:
+            self._send_sample(lambda: self._first_answers)  # the run may have another syncer by now
+            self._send_sample(answers)
+        if loss is not None:
+            self._send_sample(lambda: self._sampler.details(model, commits, deadline))
+        self._port.note("evaluation", f"measured the held-out loss at commit {commits} for the syncer")
+        self._port.send(RequestEvaluated(request.seq, loss))
+        if not (request.is_final or commits):
+            self._first_answers = self._send_sample(answers)
+
+    def _send_sample(self, gather: Callable[[], dict[str, Any] | None]) -> dict[str, Any] | None:
+        try:
+            with self._passes.precision():
+                fields = gather()
+            if fields:
+                self._peer._send_samples(fields)
+        except (StepInterrupted, RankError):
+            raise
+        except Exception as error:  # the model's code may raise anything, and the loss is still wanted
+            self._learner.warn("evaluation", f"the report's prompts can't be answered: {one_line(error)}")
+            return None
+        return fields

@@ -1,0 +1,82 @@
+"""Learners with accelerators audit a large model for the syncer, and one of them cannot decide alone."""
+
+from dataclasses import replace
+
+import pytest
+
+from geo_diloco.protocol.events import EvaluationTimed
+from geo_diloco.protocol.messages import Audit, Audited, AuditReport, AuditRequest, Hello, Progress
+from geo_diloco.protocol.syncer.audit_panel import PATIENCE_MS_MIN
+from tests.support.protocol.screened import ODD, PEERS, Rounds, Work
+from tests.support.protocol.single import Syncing, only, said
+
+QUIET = Work(signal=0)
+HARMFUL = replace(QUIET, loss=2.4)
+
+
+class GpuRounds(Rounds):
+    """`verdict` is what the odd learner says of a delta. It may be None, for a learner that never answers."""
+
+    def __init__(self, size, verdict=lambda peer, loss: loss, with_gpu=PEERS):
+        syncing = Syncing.founding(tokens_per_step=10)
+        hear = syncing.hear
+
+        def hear_offers(message, sender):
+            if isinstance(message, Hello):
+                message = replace(message, obeys_limits=True)
+            if isinstance(message, Progress):
+                message = replace(message, evaluates="exact", is_accelerated=sender in with_gpu)
+            return hear(message, sender)
+
+        syncing.hear = hear_offers
+        syncing.give(EvaluationTimed(is_slow=False, is_large=True))
+        super().__init__(size, syncing=syncing)
+        self._verdict = verdict
+        self.requests = []
+        self.own_audits = []
+
+    def deliver(self, asked, works):
+        effects = super().deliver(asked, works)
+        self.own_audits += only(effects, Audit)
+        for peer in self.peers:
+            for request in said(effects, AuditRequest, peer):
+                self.requests.append(request)
+                if verdict := (self._verdict if peer == ODD else lambda _, loss: loss):
+                    losses = 2.0, *(verdict(each.peer, works[each.peer].loss) for each in request.audit.inputs)
+                    report = AuditReport(result=Audited(request.audit.fragment, losses), number=request.number)
+                    self.syncing.hear(report, peer)
+        return effects
+
+
+def blame_the_next(peer, loss):
+    return None if peer == PEERS[1] else 1.9
+
+
+@pytest.mark.parametrize(("size", "num_gpus"), [(2, 0), (2, 1), (2, 2), (8, 8)])
+def test_harmful_work_is_withheld_and_the_syncer_audits_only_without_gpus(size, num_gpus):
+    rounds = GpuRounds(size, with_gpu=PEERS[:num_gpus])
+    assert set(rounds.play(HARMFUL, QUIET, times=3)) == set(PEERS[1:size])
+    assert bool(rounds.own_audits) == (num_gpus == 0)
+
+
+@pytest.mark.parametrize("size", [2, 3])
+def test_an_auditor_cannot_blame_another_learner(size):
+    assert len(GpuRounds(size, blame_the_next).play(QUIET, QUIET, times=4)) == size
+
+
+def test_one_of_three_auditors_cannot_clear_itself():
+    assert set(GpuRounds(3, blame_the_next).play(HARMFUL, QUIET, times=3)) == set(PEERS[1:3])
+
+
+def test_a_lone_auditor_cannot_overrule_a_learner_that_agrees_with_the_others():
+    assert len(GpuRounds(4, blame_the_next, with_gpu=[ODD]).play(Work(), times=8)) == 4
+
+
+def test_the_deltas_are_kept_until_a_silent_auditor_is_given_up():
+    rounds = GpuRounds(3, verdict=None)
+    rounds.play(QUIET, QUIET)
+    audit = rounds.requests[0].audit
+    rounds.syncing.hear(AuditReport(result=Audited(audit.fragment, ()), number=7), ODD)
+    assert rounds.syncing.core.is_audited(audit.inputs[0].blob)
+    rounds.syncing.pass_time(PATIENCE_MS_MIN)
+    assert not rounds.syncing.core.is_audited(audit.inputs[0].blob)
