@@ -49,6 +49,10 @@ def _run_command() -> None:
         from geo_diloco.training.lifecycle.imports import own_collector
 
         own_collector()
+    if sys.argv[1:2] == ["finetune"]:
+        from geo_diloco.training.lifecycle.spinning import spin_settings
+
+        os.environ.update(spin_settings())
     if "--gguf" in sys.argv:
         from geo_diloco.cli.gguf import with_gguf_type
 

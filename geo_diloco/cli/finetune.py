@@ -5,7 +5,9 @@ from __future__ import annotations
 import itertools
 import os
 import re
+from contextlib import ExitStack
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -23,8 +25,11 @@ from geo_diloco.errors import ConfigError, DataError
 from geo_diloco.system import command_line, quote
 from geo_diloco.tools.planning.data_keys import source_path
 from geo_diloco.tools.planning.request import RunRequest
+from geo_diloco.training.lifecycle.imports import lasting_imports
+from geo_diloco.training.models.prefetch import prefetching
 
 if TYPE_CHECKING:
+    from geo_diloco.groups.runs.pending import PendingRun
     from geo_diloco.groups.runs.serving import ServedRun, ServingChoices
     from geo_diloco.manifest import RunManifest
     from geo_diloco.training.gguf.converter import GgufConverter
@@ -76,7 +81,6 @@ def finetune(
     more_words = flag_words({"group": group, "to": to, "gguf": gguf, "detach": detach or None} | flags)
     config = peer_config(flags.pop("config"), log_level="info" if verbose else None, **flags)
     _check_sources([source_path(each) for each in (*data, request.test_data) if each])
-    _check_target(to or _free_folder("model"))
     choices = ServingChoices(
         group=None if group is None else GroupFolder.existing(group),
         founder=peer_config_from(config.model_dump(include=_FOR_FOUNDER, exclude_unset=True)),
@@ -110,25 +114,33 @@ def _run(
     names = [_short_name(request.model), _short_name(Path(request.data[0]).stem)]
     group = None if choices.group is None else choices.group.name
     pending = PendingRun.of_finetune(request, group, command_of(request, False))
+    choose_target = partial(_target, pending, to, "-".join(names))
+    choose_target()
     view = RunView()
-    with serving(pending, choices, view) as run:
-        _check_target(to)  # the command before this one may have taken it
+    with serving(pending, choices, view) as run, ExitStack() as stack:
+        choose_target()  # the command before this one may have taken it
         if (earlier := pending.folder()) is not None:
             say("resuming the unfinished run of this command")
         elif similar := pending.similar_command():
             say("note: this is a new run, since an unfinished one of this model and data has other options", err=True)
             say(f"To resume that one instead, press Ctrl-C and run:\n  {similar}", err=True)
+        needs_weights = earlier is None and not request.from_scratch
+        show_download = stack.enter_context(prefetching(request.model if needs_weights else None, request.revision))
+        with keep_talking("loading the libraries"), lasting_imports():
+            from geo_diloco.groups.runs.result import ModelSaver
+            from geo_diloco.training.models.lora import import_libraries
+
+            import_libraries()
         source = earlier or _plan(request, run, command_of, has_group=choices.group is not None)
         if converter is not None:
             _check_converts(converter, source)
+        show_download()
+        saver = ModelSaver(choose_target, view.say)
         with view.showing():
-            status = run.serve(source, view.show)
+            status = run.serve(source, view.show, saver.save_early)
         if status is None:
             return
-        from geo_diloco.groups.runs.result import export_result
-
-        to = to or _free_folder("-".join(names))
-        export_result(run.folder, to)
+        to = saver.finish(run.folder)
         pending.end()
     answer("\n".join([*result_lines(status), f"The model is saved. Try it with: geo-diloco chat {quote(str(to))}"]))
     if converter is not None:
@@ -145,9 +157,9 @@ def _check_converts(converter: GgufConverter, source: RunManifest | Path) -> Non
 
 
 def _plan(request: RunRequest, run: ServedRun, command_of: CommandOf, *, has_group: bool) -> RunManifest:
-    with keep_talking("loading the libraries"):
-        request = replace(request, device="cuda" if run.has_gpus() else "cpu", private=True)
-        from geo_diloco.cli.plan_text import finetune_lines
+    from geo_diloco.cli.plan_text import finetune_lines
+
+    request = replace(request, device="cuda" if run.has_gpus() else "cpu", private=True)
     _, plan = advised(request, command_of)
     assert plan.recipe is not None
     say(wrapped("\n".join([*finetune_lines(plan.recipe, has_group=has_group), ""])))
@@ -162,10 +174,18 @@ def _check_sources(sources: list[str]) -> None:
             raise DataError(f"{source[:200]}: no such file or folder", remedy="check the path, or try `example`")
 
 
-def _check_target(to: Path | None) -> None:
+def _target(pending: PendingRun, to: Path | None, name: str) -> Path:
+    """Return the folder for the model: a free one, or that in which this command has saved it. Raises ConfigError."""
+    saved = pending.saved_model()
+    if saved is not None and (to is None or saved.is_in(to)):
+        return to or saved.folder
+    to = to or _free_folder(name)
+    _check_target(to)
+    return to
+
+
+def _check_target(to: Path) -> None:
     """Refuse now what `export` would refuse after the training."""
-    if to is None:
-        return
     if to.exists() and (not to.is_dir() or any(to.iterdir())):
         raise ConfigError(f"--to {to}: already there and not an empty folder; name a new one, or leave it out")
     nearest = next(path for path in (to, *to.absolute().parents) if path.exists())

@@ -39,7 +39,9 @@ def serving(pending: PendingRun, choices: ServingChoices, view: RunView, resume:
         with run:
             yield run
     except (KeyboardInterrupt, SystemExit):
-        if run.successor is None and pending.folder() is not None:
+        if choices.learner is not None and (saved := pending.saved_model()) is not None and saved.digests:
+            say(f"stopped; the model is saved in {saved.folder}. For its report, run the same command", err=True)
+        elif run.successor is None and pending.folder() is not None:
             say(f"stopped; resume with `{resume}`" if resume else f"stopped; {RESUME}", err=True)
         raise
     finally:

@@ -1,4 +1,4 @@
-"""Recognise the names of models that only llama.cpp and Ollama can read."""
+"""Recognise the names of hub models, and of models that only llama.cpp and Ollama can read."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from contextlib import suppress
 
 from geo_diloco.errors import ModelError
 
+HUB_NAME = re.compile(r"\w[\w.-]*(/\w[\w.-]*)?")
 _OLLAMA_NAME = re.compile(r"(?!env:)\w[\w.-]+(/[\w.-]+)*:\w[\w.-]*")
 """A name with a tag, such as `smollm2:135m`. `C:model` is a path, and `env:NAME` stands for an invite."""
 _READABLE_ENDS = (".safetensors", "manifest.json")
@@ -16,6 +17,11 @@ _REMEDY = (
     "name the original model, which has safetensors weights: its folder, or its repository on the Hugging Face Hub, "
     "such as HuggingFaceTB/SmolLM2-135M-Instruct"
 )
+
+
+def is_hub_name(name: str) -> bool:
+    """Return whether `name` is a hub model's name. An existing local path of the same name takes precedence."""
+    return HUB_NAME.fullmatch(name) is not None and not os.path.exists(name)
 
 
 def refuse_gguf(name: str) -> None:

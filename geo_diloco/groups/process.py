@@ -20,6 +20,7 @@ from geo_diloco.config import PeerConfig
 from geo_diloco.errors import GeoDilocoError
 from geo_diloco.runtime.wire.group import MemberState
 from geo_diloco.system.processes import start_detached
+from geo_diloco.training.lifecycle.spinning import spin_settings
 
 PROGRAM = "geo_diloco.groups.learner"
 LEAVE_S = 90.0
@@ -74,7 +75,7 @@ class PeerProcess:
         self._kill_at: float | None = None
         command = [sys.executable, "-P", "-m", PROGRAM, *([role] if role else ())]
         pipe = subprocess.PIPE
-        environment = {**os.environ, **(variables or {})}
+        environment = {**os.environ, **spin_settings(), **(variables or {})}
         self._process = start_detached(command, stdin=pipe, stdout=pipe, stderr=pipe, env=environment)
         self._readers = [
             _read_lines(self._process.stdout, self._take_event),

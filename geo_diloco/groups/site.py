@@ -53,6 +53,8 @@ class GpuLearners(PeerProcess):
     def join(self, run: str, order: JoinOrder) -> None:
         self.run = run
         self._order = order
+        if self._gpus is not None and not self.is_leaving:
+            self._steer(self._gpus)
 
     def begin(self) -> None:
         if self._has_joined:

@@ -8,12 +8,12 @@ import json
 import os
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
-from dataclasses import asdict
+from dataclasses import asdict, dataclass
 from itertools import islice
 from pathlib import Path
 
 from geo_diloco.config import state_root
-from geo_diloco.node.folder.rundir import RunDir, disk_failures
+from geo_diloco.node.folder.rundir import RunDir, disk_failures, read_manifest
 from geo_diloco.runtime.storage.disk import atomic_write
 from geo_diloco.tools.planning.data_keys import source_path
 from geo_diloco.tools.planning.request import RunRequest
@@ -22,6 +22,7 @@ FILES_MAX = 10_000
 READ_BYTES_MAX = 256 << 20
 """Files are compared by their content up to this total, and then by their sizes and times."""
 _GROUP_FILE = "group.txt"
+_SAVED_FILE = "saved-model.json"
 _ALWAYS_COMPARED = (
     *("model", "data", "lora", "from_scratch", "revision", "text_field", "encoding", "token_dtype", "learners"),
     *("syncer_link", "uplink", "step_seconds", "weight", "epochs", "learning_rate", "sequence_length"),
@@ -29,6 +30,33 @@ _ALWAYS_COMPARED = (
     *("each", "best", "answer_if", "system", "prompt", "answer", "text", "test_data"),
 )
 """The options of 0.12.0's `finetune`. Others count only if they are given, so that its commands still resume."""
+
+
+@dataclass(frozen=True)
+class SavedModel:
+    """Where `finetune` has exported a run. The founder's folder, `root`, stores this."""
+
+    folder: Path
+    digests: tuple[str, ...] = ()
+    """Of the exported fragments. Empty while they are being written."""
+
+    @classmethod
+    def read(cls, root: Path) -> SavedModel | None:
+        """Return None unless that folder still has a model of this run."""
+        with suppress(OSError, ValueError, KeyError, TypeError):
+            stored = json.loads((root / _SAVED_FILE).read_bytes())
+            folder = Path(stored["folder"])
+            if json.loads((folder / "geo_diloco.json").read_bytes())["run"] == read_manifest(RunDir(root)).run_id():
+                return cls(Path(folder.name) if folder.parent == Path.cwd() else folder, tuple(stored["digests"]))
+        return None
+
+    def write(self, root: Path) -> None:
+        stored = {"folder": str(self.folder.absolute()), "digests": self.digests}
+        with disk_failures(root):
+            atomic_write(root / _SAVED_FILE, json.dumps(stored).encode())
+
+    def is_in(self, folder: Path) -> bool:
+        return os.path.realpath(folder) == os.path.realpath(self.folder)
 
 
 class PendingRun:
@@ -67,6 +95,11 @@ class PendingRun:
     def folder(self) -> Path | None:
         """Return the founder's folder, unless there is none or the user has removed it."""
         return _folder_at(self._pointer)
+
+    def saved_model(self) -> SavedModel | None:
+        """Return the export that still waits for its report."""
+        root = self.folder()
+        return None if root is None else SavedModel.read(root)
 
     def similar_command(self) -> str | None:
         """Return the command of the latest unfinished run that has the same subject and other options."""

@@ -9,6 +9,7 @@ from statistics import fmean, median
 
 from geo_diloco.monitoring.health import Problem, assess
 from geo_diloco.monitoring.outlook import exact_scores
+from geo_diloco.protocol.reasons import Why
 from geo_diloco.runtime.wire.samples import ExactScore
 from geo_diloco.runtime.wire.status import RunStatus
 
@@ -84,6 +85,11 @@ class Countdown:
         weight = passed_s / max(passed_s, window_s, 1.0)
         self._left_s = expected_s * (estimate_s / expected_s) ** weight
         return self._left_s
+
+
+def is_trained(status: RunStatus) -> bool:
+    """Whether the last work is merged. Until the run is finished, only its syncer's status can tell."""
+    return status.finished or {each.reason_code for each in status.waiting} == {Why.RUN_ENDING.name}
 
 
 def training_progress(status: RunStatus, machines: Sequence[MachineProgress]) -> RunProgress:

@@ -18,7 +18,7 @@ from geo_diloco.groups.folder import GroupFolder, taking_turns
 from geo_diloco.groups.host import GroupHost
 from geo_diloco.groups.runs.crew import GroupCrew, OwnLearner
 from geo_diloco.groups.runs.pending import PendingRun, record_group
-from geo_diloco.groups.runs.progress import MachineProgress, RunProgress, training_progress
+from geo_diloco.groups.runs.progress import MachineProgress, RunProgress, is_trained, training_progress
 from geo_diloco.groups.runs.succession import Succession, adopt_report, check_has_model
 from geo_diloco.manifest import RunManifest
 from geo_diloco.node.folder.rundir import RunDir, read_manifest
@@ -37,8 +37,12 @@ LEASE_S = 12.0
 """Of a group's new run, in place of the default. Through a relay, the election after it takes twice as long."""
 FAREWELL_S = 2.0
 POLL_S = 0.25
+GATHER_POLL_S = 0.1
 RESUME = "run the same command to resume"
 _AT_WORK = {MemberState.LOADING, MemberState.READY, MemberState.TRAINING}
+
+OnTrained = Callable[[Path, int], None]
+"""Gets the founder's folder and the run's number of commits, again and again while only measurements are left."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -71,6 +75,7 @@ class ServedRun:
         self._succession: Succession | None = None
         self._first_ready_at: float | None = None
         self._may_begin = False
+        self._is_trained = False
         self._run = ""
         self._has_said_waiting = False
 
@@ -100,7 +105,12 @@ class ServedRun:
         """Return whether this machine's learner or a member that is online has one."""
         return self._has_own_gpu() or self._has_member_gpu()
 
-    def serve(self, source: RunManifest | Path, show: Callable[[RunProgress], None]) -> RunStatus | None:
+    def serve(
+        self,
+        source: RunManifest | Path,
+        show: Callable[[RunProgress], None],
+        on_trained: OnTrained = lambda root, commits: None,
+    ) -> RunStatus | None:
         """Serve the run until it has finished, and return its last status. Return None once it is handed over."""
         with lasting_imports():
             from geo_diloco.node.api.founder import Founder
@@ -113,11 +123,15 @@ class ServedRun:
             self._open(founder, stack)
             try:
                 while not founder.is_finished:
-                    show(self._follow(founder))
+                    status = self._look(founder)
+                    show(self._follow(founder, status))
+                    self._is_trained = is_trained(status)
+                    if self._is_trained:
+                        on_trained(self.folder, status.commits or 0)
                     if self._choices.detaches and self._hand_over(founder):
                         return None
-                    founder.wait_finished(POLL_S)
-                own, syncers = self._see_end(founder, show)
+                    founder.wait_finished(POLL_S if self._may_begin else GATHER_POLL_S)
+                own, syncers = self._see_end(founder, show, on_trained)
             except KeyboardInterrupt:
                 self._stop_everybody(founder)
                 raise
@@ -198,9 +212,8 @@ class ServedRun:
             self._succession.tell_outlook(syncers)
         return syncers or own
 
-    def _follow(self, founder: Founder) -> RunProgress:
-        """Take one look at the run and its machines, and act on it."""
-        status = self._look(founder)
+    def _follow(self, founder: Founder, status: RunStatus) -> RunProgress:
+        """Act on the state of the run and its machines."""
         if self._crew is not None and self._crew.has_result:
             self._announce(GroupStage.FINISHED)
             return RunProgress(phase="collecting the finished model", machines=self._crew.progress(status))
@@ -208,6 +221,8 @@ class ServedRun:
         if self._own is not None:
             states.append(self._follow_own(self._own, founder, status, has_help=not _AT_WORK.isdisjoint(states)))
         self._may_begin = self._may_begin or self._has_gathered(states)
+        if self._own is not None and self._may_begin:
+            self._own.begin()
         if status.finished:
             self._announce(GroupStage.FINISHED)
         else:
@@ -226,8 +241,6 @@ class ServedRun:
         own.follow(founder.info.run, founder.info.learner_invite, founder.run_dir)
         if self._crew is None and own.outcome is not None and not (own.outcome.is_finished or status.finished):
             raise own.outcome.failure or UserError(f"this machine's learner was told to leave; {RESUME}")
-        if self._may_begin:
-            own.begin()
         return own.state
 
     def _has_gathered(self, states: list[str]) -> bool:
@@ -248,11 +261,15 @@ class ServedRun:
 
     # ---- ending
 
-    def _see_end(self, founder: Founder, show: Callable[[RunProgress], None]) -> tuple[RunStatus, RunStatus]:
+    def _see_end(
+        self, founder: Founder, show: Callable[[RunProgress], None], on_trained: OnTrained
+    ) -> tuple[RunStatus, RunStatus]:
         """Return the last status of this machine, and that of the peer that has the report."""
         self._announce(GroupStage.FINISHED)
         own = syncers = RunStatus.parse(founder.status())
         check_has_model(own)
+        self._is_trained = True
+        on_trained(self.folder, own.commits or 0)
         if self._crew is not None and self._succession is not None:
             self._look(founder)
             while (final := self._succession.final_status(own)) is None:
@@ -308,9 +325,11 @@ class ServedRun:
         """Let all learners submit their work while the founder still runs."""
         if self._own is not None:
             self._own.leave()
+        if self._own is not None and self._is_trained:  # it has no work left, and may be in a long measurement
+            self._own.kill()
         if self._host is not None:
             self._host.announce(stage=GroupStage.CLOSED)
-            self._host.wait_members(lambda seen: seen.state not in _AT_WORK, HAND_IN_S)
+            self._host.wait_members(lambda seen: self._is_trained or seen.state not in _AT_WORK, HAND_IN_S)
         if self._own is not None:
             self._own.close()
 

@@ -270,4 +270,5 @@ def adopt_report(folder: RunDir, own: RunStatus, syncers: RunStatus, log: EventL
             setbacks = syncers.setbacks and syncers.setbacks.model_dump()
             summary = json.loads(folder.summary.read_bytes()) | {"setbacks": setbacks}
             atomic_write(folder.summary, json.dumps(summary).encode())
-    return ended_status(RunId(own.run), [folder]) or own
+    ended = ended_status(RunId(own.run), [folder]) or own
+    return ended.model_copy(update={"loss_warning": syncers.loss_warning, "loss_problem": syncers.loss_problem})

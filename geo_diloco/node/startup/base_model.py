@@ -27,8 +27,12 @@ RETRY_DELAYS_S = (2.0, 4.0)
 _READ_BYTES = 1 << 20
 
 
-async def fetch_base(manifest: RunManifest, folder: RunDir, shaper: Shaper, log: EventLog) -> None:
-    """Store the base files that match the manifest's digests. The caller downloads the rest from peers."""
+async def fetch_base(manifest: RunManifest, folder: RunDir, shaper: Shaper, log: EventLog) -> list[Asset]:
+    """Store the base files that match the manifest's digests, and return those that this call has verified.
+
+    The caller checks the other assets, or downloads them from peers.
+    """
+    verified = []
     store, uses_hub = AssetStore(folder.assets), True
     for asset in base_assets(manifest):
         if store.blobs.has(ref_of(asset)):
@@ -42,11 +46,14 @@ async def fetch_base(manifest: RunManifest, folder: RunDir, shaper: Shaper, log:
                 system.replace(draft, store.root / asset.name)
                 if not await asyncio.to_thread(_accept, asset, store):
                     raise OSError("its digest does not match the manifest")
+            if store.blobs.has(ref_of(asset)):
+                verified.append(asset)
         except (OSError, ValueError) as error:
             uses_hub = False
             text = f"the hub did not provide {asset.name} ({one_line(error)}); downloading the base model from peers"
             log.note("download", text, level="warning", cause=error)
         draft.unlink(missing_ok=True)  # an interrupted process leaves it, and the next one continues it
+    return verified
 
 
 def _copy_local(manifest: RunManifest, asset: Asset, store: AssetStore) -> bool:

@@ -24,11 +24,12 @@ from geo_diloco.runtime.storage.assets import AssetStore
 from geo_diloco.runtime.storage.disk import atomic_write
 from geo_diloco.training.chat.prompting import ChatHabits, stated_prompting
 from geo_diloco.training.chat.template_tokens import untrained_template_tokens
-from geo_diloco.training.data.chunks import compress
+from geo_diloco.training.data.chunks import compress, decompress
 from geo_diloco.training.data.corpus import list_files, prepare_chat, run_encoder
 from geo_diloco.training.data.index import (
     HELDOUT,
     Chunk,
+    ChunkReader,
     CorpusIndex,
     FileList,
     IndexBuilder,
@@ -184,7 +185,7 @@ def _index_sources(manifest: RunManifest, files: list[FileList], store: AssetSto
             (store.root / _asset_name(FILES_ASSET, part)).write_bytes(each.to_bytes())
             shares.append(index.num_shares)
             if each.is_chat:
-                _read_habits(habits, each, index, own)
+                _read_habits(habits, each, index, own, store)
     if spec.chat is not None:
         sources = [replace(own, rows=each.descriptions()) for each, own in zip(files, spec.parts(), strict=True)]
         write_prompting(store.root, habits.complete(stated_prompting(sources), store.root / "tokenizer"))
@@ -203,12 +204,21 @@ def _index_sources(manifest: RunManifest, files: list[FileList], store: AssetSto
     return shares[leading(spec)]
 
 
-def _read_habits(habits: ChatHabits, files: FileList, index: CorpusIndex, spec: DataSpec) -> None:
-    """Read a source's conversations again, or only its first chunk if that would be a large download."""
+def _read_habits(habits: ChatHabits, files: FileList, index: CorpusIndex, spec: DataSpec, store: AssetStore) -> None:
+    """Go through a source's conversations, or only its first chunk if that would be a large download."""
     is_whole = not is_remote(files.root) or index.train.stop <= REMOTE_SCAN_BYTES_MAX
     with closing(open_reader(files, Location(files.root), index, spec)) as reader:
         numbers = range(index.num_chunks if is_whole else 1)
-        habits.read(map(chunk_function(reader, index), numbers), is_whole=is_whole)
+        habits.read(map(_scanned_chunks(reader, index, spec, store), numbers), is_whole=is_whole)
+
+
+def _scanned_chunks(
+    reader: ChunkReader, index: CorpusIndex, spec: DataSpec, store: AssetStore
+) -> Callable[[int], bytes]:
+    """The chunks of a served source are stored, so its files need not be parsed again."""
+    if not spec.serve:
+        return chunk_function(reader, index)
+    return lambda number: decompress(store.blobs.get(chunk_ref(index.chunk(number))))
 
 
 def _digest_for_copies(files: FileList, spec: DataSpec) -> str:
@@ -253,7 +263,7 @@ def _build_index(
         wanted = heldout_sequences(manifest, files, sequences)
         index = builder.build(wanted, scan=scan, finds_repeats=True, progress=progress.update)
         empty = sum(order.num_empty for order in {reader.train, reader.heldout})
-        source = ChunkSource(spec, index, chunk_function(reader, index), encoder)
+        source = ChunkSource(spec, index, _scanned_chunks(reader, index, spec, store), encoder)
         if not len(source.heldout()):
             why = f"{source_name(spec.source)} is too small to hold out a sequence"
             log.note("data", f"{why}, so no held-out loss will be measured on it; add data", level="warning")

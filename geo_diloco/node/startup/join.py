@@ -243,8 +243,9 @@ async def enter(
                 "the run's files", sum(asset.size for asset in join.manifest.assets), max_disk=config.max_disk
             )
             join.layout = await asyncio.to_thread(check_assets, join.manifest, config)
-            await fetch_base(join.manifest, run_dir, join.transfers.bandwidth.down, log)
-            await join.downloader().fetch_assets(join.manifest.assets, AssetStore(run_dir.assets))
+            verified = await fetch_base(join.manifest, run_dir, join.transfers.bandwidth.down, log)
+            others = [each for each in join.manifest.assets if each not in verified]
+            await join.downloader().fetch_assets(others, AssetStore(run_dir.assets))
     except BaseException:
         await join.close()
         raise

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import os
 import re
+import shutil
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
-from dataclasses import astuple
+from dataclasses import astuple, replace
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -44,6 +46,7 @@ from geo_diloco.protocol.metrics import selected_metric, signed
 from geo_diloco.runtime.storage.archive import best_snapshot
 from geo_diloco.runtime.storage.assets import file_ref
 from geo_diloco.runtime.storage.description import read_description
+from geo_diloco.runtime.storage.disk import atomic_write
 from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.runtime.wire.invite_source import invite_text, is_indirect
 from geo_diloco.runtime.wire.status import RunStatus
@@ -52,8 +55,8 @@ from geo_diloco.tools.admin.status import is_under_way
 from geo_diloco.tools.admin.stopped import folder_archive, stopped_status
 from geo_diloco.tools.admin.weights import StoredWeights, from_archive, stored_weights
 from geo_diloco.training.models.buffers import unsynchronised_statistics
-from geo_diloco.training.models.builder import build_model, initial_trainable, run_layout
-from geo_diloco.training.models.card import add_report
+from geo_diloco.training.models.builder import build_model, initial_trainable, run_layout, shared_skeleton
+from geo_diloco.training.models.card import add_report, model_card
 from geo_diloco.training.models.export import DTYPES, staged_folder, write_model
 from geo_diloco.training.models.lora import scale_adapters_
 from geo_diloco.training.models.merging import plan_merge
@@ -127,8 +130,12 @@ def write_export(
     log: EventLog,
     *,
     is_kept: bool = True,
-) -> None:
-    """Do the work of `export`, whose arguments have been checked. A temporary copy does not count as an export."""
+    with_results: bool = True,
+) -> StoredWeights:
+    """Do the work of `export`, whose arguments have been checked. A temporary copy does not count as an export.
+
+    Without `with_results`, the model is marked as unmeasured until `add_results` is called.
+    """
     dtype, snapshot, merge, show_rows, adapter_scale = choices
     with staged_folder(to) as draft, ExitStack() as stack:
         scratch = RunDir(draft.with_name("download"))
@@ -140,24 +147,50 @@ def write_export(
         if warning := unsynchronised_statistics(model, manifest):
             log.note("buffers", warning, level="warning")
         metadata = _metadata(weights, manifest)
+        if not with_results:
+            metadata = _without_measurements(metadata) | {"unmeasured": True}
         if adapter_scale != 1:
             metadata = _scale_adapter(model, manifest, adapter_scale, metadata)
         description = read_description(weights.folder.root)
         merge = _report_description(description, manifest, log, merge=merge)
         assets = weights.folder.assets
         write_model(model, manifest, draft, assets=assets, dtype=dtype, facts=metadata, merge=merge, script=description)
-        if adapter_scale == 1:
+        if with_results and adapter_scale == 1:
             _add_report(draft, weights, manifest, log, show_rows=show_rows)
-        if snapshot is None:
+        if with_results and snapshot is None:
             _report_better_snapshot(weights, metadata, manifest, log)
     if is_kept and (weights.folder is not scratch or known_folders()):  # for `remove`
         record_export(manifest.run_id(), weights.commit)
+    if not with_results:
+        return weights
     if snapshot is None:
         _report(weights, manifest, log, is_downloaded=weights.folder is scratch)
     else:
         remark = ", which is its final model" if weights.is_final else ""
         log.note("export", f"exported snapshot {weights.commit} of run {manifest.run_id()[:12]}{remark}")
     _report_caveats(weights, metadata, log)
+    return weights
+
+
+def add_results(root: Path, to: Path, log: EventLog) -> None:
+    """Rewrite the card and the facts in `to`, which has the newest weights of the run in `root`. Raises OSError."""
+    weights = newest_weights(root)
+    manifest = read_manifest(weights.folder)
+    facts = _without_measurements(json.loads((to / "geo_diloco.json").read_bytes())) | _metadata(weights, manifest)
+    if facts.get("heldout_commit") != weights.commit:  # an earlier loss says nothing of weights that have diverged
+        facts = _without_measurements(facts) | {"unmeasured": True}
+    base = shared_skeleton(replace(manifest.model, lora=None))
+    (to / "README.md").write_text(model_card(manifest, to, base, facts), "utf-8")
+    _add_report(to, weights, manifest, log, show_rows=False)
+    atomic_write(to / "geo_diloco.json", (json.dumps(facts, indent=2, sort_keys=True) + "\n").encode())
+    shutil.copymode(to / "README.md", to / "geo_diloco.json")
+    _report(weights, manifest, log, is_downloaded=False)
+    _report_caveats(weights, facts, log)
+
+
+def newest_weights(root: Path) -> StoredWeights:
+    """Raises RunDirError."""
+    return max(_weights_in_folder(root), key=_rank)
 
 
 def _candidates(
@@ -194,8 +227,12 @@ def _scale_adapter(model: Any, manifest: RunManifest, scale: float, metadata: di
     if not 0 < scale < 1:
         raise ConfigError(f"--adapter-scale {scale:g} is out of range; give a number above 0 and at most 1")
     scale_adapters_(model, scale)
-    measured = ("heldout_loss", "heldout_commit", "heldout_measured_by", "metrics", "reported_metrics")
-    return {key: value for key, value in metadata.items() if key not in measured} | {"adapter_scale": scale}
+    return _without_measurements(metadata) | {"adapter_scale": scale}
+
+
+def _without_measurements(metadata: dict[str, Any]) -> dict[str, Any]:
+    keys = ("heldout_loss", "heldout_commit", "heldout_measured_by", "metrics", "reported_metrics", "unmeasured")
+    return {key: value for key, value in metadata.items() if key not in keys}
 
 
 def _add_report(draft: Path, weights: StoredWeights, manifest: RunManifest, log: EventLog, *, show_rows: bool) -> None:

@@ -21,7 +21,7 @@ from geo_diloco.training.data.sources import Corpus, DataFile, Location, discove
 from geo_diloco.training.data.sources.advice import DataAdvice
 from geo_diloco.training.data.sources.context import Released
 from geo_diloco.training.data.tokenizer import Encoder, load_encoder
-from geo_diloco.training.models.builder import GENERATION_CONFIG, build_skeleton, vocabulary_of
+from geo_diloco.training.models.builder import GENERATION_CONFIG, shared_skeleton, vocabulary_of
 from geo_diloco.training.models.tokenizer_files import load_tokenizer
 
 Note = Callable[[str], None]
@@ -91,7 +91,7 @@ def prepare_chat(manifest: RunManifest, assets: Path, note: Note, model: nn.Modu
     if packing is not False and model is not None:
         packing = isolates(model)
     elif packing is None:
-        packing = manifest.model.factory is None and may_isolate(build_skeleton(manifest.model))
+        packing = manifest.model.factory is None and may_isolate(shared_skeleton(manifest.model))
     if chat.packing and not packing:
         raise ModelError("this model lets packed examples attend to each other; set data.chat.packing = false")
     if chat.packing is None and not packing:

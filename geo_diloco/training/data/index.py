@@ -197,6 +197,15 @@ class ChunkReader:
         self._reader.close()
 
 
+class _HeldOutRange(NamedTuple):
+    """The chunk to evaluate on, which begins at offset 0."""
+
+    stop: int
+    data: bytes
+    reserved: int = 0
+    """The offset before which nothing is trained on."""
+
+
 class IndexBuilder:
     """Plans the chunks of a corpus and, optionally, scans them."""
 
@@ -241,23 +250,21 @@ class IndexBuilder:
         """Raises DataError if the corpus is unreadable or too small. `progress` gets the bytes read so far."""
         order = self.reader.train
         if not heldout_sequences:
-            heldout, reserved = self._finish(0, 0, b""), 0
+            held = _HeldOutRange(0, b"")
         elif self._files.is_chat and self.reader.heldout is order:
-            heldout, reserved = self._hold_out_by_hash(heldout_sequences), 0
+            held = self._hold_out_by_hash(heldout_sequences)
         else:
-            heldout, reserved = self._hold_out(heldout_sequences, scan=scan)
+            held = self._hold_out(heldout_sequences, scan=scan)
         if finds_repeats:
-            empty = order.num_empty, self.reader.heldout.num_empty
-            self.repeats = RepeatFinder(decode_chunk(self.reader.read(heldout, heldout=True)))
-            order.num_empty, self.reader.heldout.num_empty = empty
-        train = Chunk(reserved if self.reader.heldout is order else 0, order.size)
+            self.repeats = RepeatFinder(decode_chunk(held.data))
+        train = Chunk(held.reserved if self.reader.heldout is order else 0, order.size)
         random_access = self._publish is not None or order.size <= 2 * self._block_bytes * order.num_blocks
         # Every share that begins inside a compressed file or a row group reads it from its start, so use few.
         most = self._num_shares if random_access else max(order.num_blocks, SHARES_WANTED, self._spec.num_shares)
         index = CorpusIndex(
             block_bytes=self._block_bytes,
             train=train,
-            heldout=heldout,
+            heldout=self._finish(0, held.stop, held.data),
             num_chunks=max(1, self.corpus_bytes // self._chunk_bytes),
             chunks=[],
             num_shares=min(self._num_shares, most),
@@ -271,7 +278,7 @@ class IndexBuilder:
         shares = index.num_shares if self._files.is_chat else min(index.num_shares, count)
         return index.model_copy(update={"chunks": chunks, "num_chunks": count, "num_shares": shares})
 
-    def _hold_out_by_hash(self, sequences: int) -> Chunk:
+    def _hold_out_by_hash(self, sequences: int) -> _HeldOutRange:
         """Hold out conversations by their hash, so that neither file order nor duplicates can bias the evaluation."""
         order, share = self.reader.train, self._spec.heldout_share
         stop = min(order.size, max(2 * CHUNK_BYTES, round(sequences * self._unit / share)), 64 * CHUNK_BYTES)
@@ -283,10 +290,9 @@ class IndexBuilder:
         self.reader.heldout_below = threshold
         data = self.reader.read(Chunk(0, stop), heldout=True)
         order.num_empty = 0
-        return self._finish(0, stop, data)
+        return _HeldOutRange(stop, data)
 
-    def _hold_out(self, sequences: int, *, scan: bool) -> tuple[Chunk, int]:
-        """Return the chunk to evaluate on, and the offset at which the held-out data ends."""
+    def _hold_out(self, sequences: int, *, scan: bool) -> _HeldOutRange:
         order, unit = self.reader.heldout, sequence_bytes(self._spec)
         reserved = math.ceil(order.size * self._spec.heldout_share) if order is self.reader.train else order.size
         stop = min(reserved, 4 * sequences * self._unit, 64 * CHUNK_BYTES)
@@ -300,7 +306,7 @@ class IndexBuilder:
             self.reader.read(
                 Chunk(start, min(start + CHUNK_BYTES, reserved)), heldout=True, vocabulary=self._vocabulary
             )
-        return self._finish(0, stop, data), max(reserved, stop)
+        return _HeldOutRange(stop, data, max(reserved, stop))
 
     def _scan(self, index: CorpusIndex, progress: Callable[[int], None]) -> Iterator[Chunk]:
         """Read every planned chunk, and drop those that long or empty rows leave empty."""

@@ -5,10 +5,10 @@ from __future__ import annotations
 import json
 import logging
 import warnings
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass, replace
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Any
 
 import torch
@@ -127,7 +127,9 @@ def _trace(model: Any, kind: PassKind) -> Activations:
     def leave(*_: object) -> None:
         layers.append(sum(sizes[layers.pop() :]))
 
+    repeats = _RepeatedLayers(sizes)
     for layer in layers_of(model):
+        layer.forward = partial(repeats.forward, layer.forward, _structure_of(layer))
         layer.register_forward_pre_hook(enter)
         layer.register_forward_hook(leave)
     with (
@@ -142,6 +144,41 @@ def _trace(model: Any, kind: PassKind) -> Activations:
     if not model.supports_gradient_checkpointing:
         return counted
     return replace(counted, checkpointed=sum(sizes) - sum(layers) + sum(inputs), layer=max(layers))
+
+
+class _RepeatedLayers:
+    """Traces two layers of a kind, and counts the second for all others. The first also saves what they share."""
+
+    def __init__(self, sizes: list[int]) -> None:
+        self._sizes = sizes
+        self._traced: dict[object, list[list[int]]] = {}
+
+    def forward(self, forward: Callable[..., Any], structure: str, *arguments: Any, **options: Any) -> Any:
+        inputs = [_form_of(each) for each in (*arguments, *options.values())]
+        traced = self._traced.setdefault((structure, *inputs), [])
+        if len(traced) == 2:
+            self._sizes += traced[-1]
+            return arguments[0].clone()
+        count = len(self._sizes)
+        output = forward(*arguments, **options)
+        if arguments and isinstance(output, Tensor) and _form_of(output) == inputs[0]:
+            traced.append(self._sizes[count:])
+        return output
+
+
+def _structure_of(layer: nn.Module) -> str:
+    """Describe a layer's classes, settings and weights, without its place in the model."""
+    settings = [
+        (type(module), [_form_of(value) for name, value in vars(module).items() if name != "layer_idx"])
+        for module in layer.modules()
+    ]
+    return repr((settings, [_form_of(each) for each in layer.parameters()]))
+
+
+def _form_of(value: object) -> object:
+    if isinstance(value, Tensor):
+        return value.shape, value.dtype, value.requires_grad
+    return value if isinstance(value, int | float | str) else type(value)
 
 
 class _RealKernels(TorchFunctionMode):

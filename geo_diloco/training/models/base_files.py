@@ -9,6 +9,8 @@ from __future__ import annotations
 import json
 import shutil
 from collections.abc import Callable, Iterable, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -45,8 +47,10 @@ def store_originals(manifest: RunManifest, assets: Path) -> None:
     if manifest.data.tokenizer != "bytes":
         sources.append((tokenizer_source(manifest), _TOKENIZER_FILES))
     for source, names in sources:
-        for name in names:
-            if (path := find_file(source, name)) is not None:
+        with ThreadPoolExecutor(len(names)) as pool:  # each takes a round trip to the hub, even if it is absent
+            paths = list(pool.map(partial(find_file, source), names))
+        for name, path in zip(names, paths, strict=True):
+            if path is not None:
                 (assets / ORIGINALS).mkdir(parents=True, exist_ok=True)
                 shutil.copyfile(path, assets / ORIGINALS / name)
 

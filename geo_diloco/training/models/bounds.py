@@ -5,7 +5,6 @@ The meta device is not enough: config and model classes also build Python lists 
 
 from __future__ import annotations
 
-import importlib
 import re
 import sys
 from collections.abc import Iterator, Mapping
@@ -24,6 +23,7 @@ from geo_diloco.manifest import ModelSpec
 from geo_diloco.training.lifecycle.imports import lasting_imports
 from geo_diloco.training.models.builder import LARGE_TENSOR, build_skeleton
 from geo_diloco.training.models.heads import model_class
+from geo_diloco.training.models.lora import import_libraries
 
 LAYERS_MAX = 4096
 LIST_ITEMS_MAX = 8192
@@ -67,7 +67,7 @@ def bounded_skeleton(spec: ModelSpec, memory_bytes: int, *, compact: bool = Fals
             if spec.architecture is not None:
                 model_class(spec.config["model_type"], spec.architecture)
             if spec.lora is not None:
-                importlib.import_module("peft")
+                import_libraries()
         in_files = compact and spec.lora is not None
         with _TensorBudget(memory_bytes, counts_meta=not in_files) as budget, _python_budget():
             model = build_skeleton(spec)

@@ -15,7 +15,7 @@ import contextlib
 import importlib
 import json
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import replace
+from dataclasses import asdict, dataclass, field, replace
 from functools import lru_cache
 from pathlib import Path
 from typing import Any
@@ -178,6 +178,25 @@ def build_skeleton(spec: ModelSpec, *, allocate: bool = False) -> nn.Module:
     return _for_training(model, spec)
 
 
+def shared_skeleton(spec: ModelSpec) -> nn.Module:
+    """Like `build_skeleton`, for callers that only read names and shapes. They must not change the result."""
+    if spec.factory is not None:
+        return build_skeleton(spec)
+    spec = replace(spec, pretrained=None, revision=None)
+    return _cached_skeleton(_SkeletonKey(json.dumps(asdict(spec), sort_keys=True, default=repr), spec))
+
+
+@dataclass(frozen=True)
+class _SkeletonKey:
+    text: str
+    spec: ModelSpec = field(compare=False)
+
+
+@lru_cache(maxsize=3)
+def _cached_skeleton(key: _SkeletonKey) -> nn.Module:
+    return build_skeleton(key.spec)
+
+
 def empty_base(spec: ModelSpec) -> nn.Module:
     """Build a model without adapters, whose buffers are real and whose parameters wait for `load_frozen`."""
     with _seeded(spec.seed):
@@ -208,7 +227,7 @@ def _use_placeholders(model: nn.Module) -> None:
 
 def run_layout(manifest: RunManifest, assets: Path | None = None) -> Layout:
     """Return the run's layout, which does not depend on the assets. Only a factory's weights are allocated."""
-    return layout_for_run(build_skeleton(manifest.model), manifest)
+    return layout_for_run(shared_skeleton(manifest.model), manifest)
 
 
 def base_layout(spec: ModelSpec) -> Layout:
@@ -219,7 +238,7 @@ def base_layout(spec: ModelSpec) -> Layout:
 @lru_cache(maxsize=2)
 def _config_layout(config: str, architecture: str | None) -> Layout:
     spec = ModelSpec(config=json.loads(config), architecture=architecture)
-    return layout_from_module(build_skeleton(spec), num_fragments=1)
+    return layout_from_module(shared_skeleton(spec), num_fragments=1)
 
 
 def fixed_tensors(model: nn.Module) -> dict[str, Tensor]:
@@ -238,7 +257,7 @@ def load_lora_base(model: nn.Module, spec: ModelSpec, assets: Path, placement: P
     check_adapters(model, spec.lora)
     if any(vars(module).get(_HAS_BASE) == assets for module in model.modules()):
         return
-    skeleton = build_skeleton(replace(spec, lora=None))
+    skeleton = shared_skeleton(replace(spec, lora=None))
     _check_base(_frozen_parameters(model), skeleton, spec)
     try:
         sources = find_tensors(skeleton, stored_tensors(assets), spec.stored_vocab_size)

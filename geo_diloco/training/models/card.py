@@ -115,6 +115,8 @@ def _version_text(facts: Mapping[str, Any]) -> str | None:
 
 
 def _loss_text(facts: Mapping[str, Any]) -> str | None:
+    if facts.get("unmeasured"):
+        return "Unknown: it was not measured, or was not finite. Check this model before you use it"
     if "heldout_loss" not in facts:
         return None
     when = "" if facts["heldout_commit"] == facts["commit"] else f" at commit {facts['heldout_commit']}"

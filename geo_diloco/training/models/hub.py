@@ -19,7 +19,8 @@ from typing import Any
 import torch
 from torch import nn
 
-from geo_diloco.common.model_names import refuse_gguf, refuse_only_gguf
+from geo_diloco.common.model_names import HUB_NAME, refuse_gguf, refuse_only_gguf
+from geo_diloco.common.model_names import is_hub_name as is_hub_name
 from geo_diloco.errors import ModelError
 from geo_diloco.manifest import ModelSpec, RunManifest, names_code
 from geo_diloco.training.models.base_reader import MXFP4
@@ -29,12 +30,6 @@ from geo_diloco.training.models.vocabulary import mean_row
 
 LOAD_OPTIONS: Mapping[str, bool] = {"use_safetensors": True, "use_kernels": False}
 """Options of `from_pretrained`. With the `kernels` package installed, it may otherwise run code from the hub."""
-_HUB_NAME = re.compile(r"\w[\w.-]*(/\w[\w.-]*)?")
-
-
-def is_hub_name(name: str) -> bool:
-    """Return whether `name` is a hub model's name. An existing local path of the same name takes precedence."""
-    return _HUB_NAME.fullmatch(name) is not None and not os.path.exists(name)
 
 
 def with_config(spec: ModelSpec, *, any_head: bool = False) -> ModelSpec:
@@ -177,7 +172,7 @@ def cached_file(spec: ModelSpec, file: str) -> Path | None:
 
 
 def _is_pinned(spec: ModelSpec) -> bool:
-    return bool(_HUB_NAME.fullmatch(spec.pretrained or "") and re.fullmatch("[0-9a-f]{40}", spec.revision or ""))
+    return bool(HUB_NAME.fullmatch(spec.pretrained or "") and re.fullmatch("[0-9a-f]{40}", spec.revision or ""))
 
 
 @contextlib.contextmanager

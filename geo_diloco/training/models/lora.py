@@ -24,8 +24,11 @@ _BITSANDBYTES_CHECKS = frozenset({"is_bnb_available", "is_bnb_4bit_available"})
 
 
 def import_libraries() -> None:
-    """Spend the seconds of these imports now, while the process has nothing else to do."""
+    """Import what building a model needs, which takes seconds."""
     import peft  # noqa: F401
+    from transformers.conversion_mapping import get_checkpoint_conversion_mapping
+
+    get_checkpoint_conversion_mapping("llama")  # compiles the patterns of all families
 
 
 def add_adapters(base: nn.Module, lora: LoraSpec, skipped: Sequence[str] = (), *, any_head: bool = False) -> nn.Module:

@@ -17,7 +17,7 @@ from geo_diloco.manifest import RunManifest
 from geo_diloco.numerics.parameters import plain_buffers
 from geo_diloco.training.models.base_reader import Part, find_tensors
 from geo_diloco.training.models.base_weights import NEW_WEIGHTS, stored_tensors
-from geo_diloco.training.models.builder import FIXED_TENSORS, build_skeleton, vocabulary_of
+from geo_diloco.training.models.builder import FIXED_TENSORS, shared_skeleton, vocabulary_of
 from geo_diloco.training.models.lora import base_name
 from geo_diloco.training.models.tensor_files import FileTensor, release_pages, tensors_in_files, write_in_slices
 
@@ -39,7 +39,7 @@ def plan_merge(model: Any, manifest: RunManifest, assets: Path) -> dict[str, Cha
 
     if model.active_peft_config.modules_to_save or (assets / NEW_WEIGHTS).exists():
         return None
-    base: Any = build_skeleton(replace(manifest.model, lora=None))
+    base: Any = shared_skeleton(replace(manifest.model, lora=None))
     state = base.state_dict(keep_vars=True)
     changes: dict[int, Callable[[Part, Tensor, int], None]] = {}
     for name, layer in model.named_modules():

@@ -48,6 +48,7 @@ from geo_diloco.training.models.builder import (
     load_frozen,
     make_config,
     server_placement,
+    shared_skeleton,
     vocabulary_of,
 )
 from geo_diloco.training.models.families import other_modalities, other_task
@@ -147,7 +148,7 @@ def resolve_manifest(manifest: RunManifest, note: Note = lambda text: None) -> R
 
 
 def _fit_skeleton(manifest: RunManifest) -> RunManifest:
-    skeleton = build_skeleton(manifest.model)
+    skeleton = shared_skeleton(manifest.model)
     check_continued_options(manifest.model.lora, skeleton)
     return _fit_fragments(manifest, skeleton)
 
@@ -159,7 +160,7 @@ def _resolve_for_script(manifest: RunManifest) -> RunManifest:
     architecture = spec.architecture or choose_architecture(config, classifies=bool(spec.labels))
     spec = replace(spec, architecture=architecture, config={**config, "architectures": [architecture]})
     if spec.lora is not None and not spec.lora.target_modules:
-        base = build_skeleton(replace(spec, lora=None))
+        base = shared_skeleton(replace(spec, lora=None))
         if head := head_names(base):  # peft's "all-linear" would also adapt parts of the head
             spec = replace(spec, lora=replace(spec.lora, target_modules=tuple(linear_names(base, head))))
     spec = _fit_targets(with_rows_of_adapter(spec, vocabulary_of(spec) or 0))
@@ -199,7 +200,7 @@ def _fit_family(spec: ModelSpec, note: Note) -> ModelSpec:
     """Freeze the non-text parts of a multimodal model, and drop default LoRA targets that peft rejects."""
     config = spec.config or {}
     if "text_config" in config:
-        base: Any = build_skeleton(replace(spec, lora=None))
+        base: Any = shared_skeleton(replace(spec, lora=None))
         is_text_only = base.config.get_text_config() is base.config
         if is_text_only and spec.lora is None:
             note("only the text model is trained; the export lacks its vision and audio parts, which --lora keeps")
@@ -216,9 +217,9 @@ def _unadapted_towers(base: nn.Module, spec: ModelSpec) -> tuple[str, ...]:
 def _fit_targets(spec: ModelSpec) -> ModelSpec:
     if spec.lora is not None and not spec.lora.target_modules:
         try:
-            build_skeleton(spec)
+            shared_skeleton(spec)
         except ModelError:  # Mamba's kernels use the weight of `out_proj` directly
-            names = linear_names(build_skeleton(replace(spec, lora=None)), spec.frozen or ())
+            names = linear_names(shared_skeleton(replace(spec, lora=None)), spec.frozen or ())
             spec = replace(spec, lora=replace(spec.lora, target_modules=tuple(n for n in names if n != "out_proj")))
     return spec
 
@@ -323,7 +324,7 @@ def _with_actual_tying(spec: ModelSpec, model: Any) -> ModelSpec:
 
 def _with_stored_tying(spec: ModelSpec, assets: Path) -> ModelSpec:
     """Like `_with_actual_tying`, without loading the model."""
-    skeleton: Any = build_skeleton(replace(spec, lora=None))
+    skeleton: Any = shared_skeleton(replace(spec, lora=None))
     sources = find_tensors(skeleton, stored_tensors(assets), spec.stored_vocab_size)
     table = skeleton.get_input_embeddings().weight
     names = [name for name, each in skeleton.named_parameters(remove_duplicate=False) if each is table]
@@ -365,7 +366,7 @@ def _prepare_lora(
 
 
 def _has_all_weights(spec: ModelSpec, assets: Path) -> bool:
-    skeleton = build_skeleton(replace(spec, lora=None))
+    skeleton = shared_skeleton(replace(spec, lora=None))
     try:
         sources = find_tensors(skeleton, stored_tensors(assets), spec.stored_vocab_size)
     except (SafetensorError, RuntimeError, ValueError):  # loading the model explains it
@@ -398,9 +399,9 @@ def _prepare_beside_reference(spec: ModelSpec, data: DataSpec, assets: Path, not
     fixed = _missing_from_base(spec, reference, assets)
     expand_on_use(reference, torch.float32)
     use_reference_kernels_on_cpu(reference)
-    expected = _probe(reference)
+    expected = _probe(reference, tries_training=False)
     spec = _with_trained_tokens(spec, data, reference, assets, note, runs_model=True)
-    names = {base_name(name): name for name in fixed_tensors(build_skeleton(spec))} if fixed else {}
+    names = {base_name(name): name for name in fixed_tensors(shared_skeleton(spec))} if fixed else {}
     _save_fixed({names[base_name(name)]: tensor for name, tensor in fixed.items()}, assets / FIXED_TENSORS)
     del reference, fixed
     gc.collect()
@@ -461,13 +462,12 @@ def _missing_from_base(spec: ModelSpec, reference: nn.Module, assets: Path) -> d
 
     Tensors that `reference` holds in a lower precision than the files are restored to the files' precision.
     """
-    rebuilt = build_skeleton(replace(_as_received(spec), seed=spec.seed ^ 1), allocate=True)
-    names = {base_name(name): name for name in fixed_tensors(rebuilt)}
+    rebuilt = empty_base(replace(_as_received(spec), seed=spec.seed ^ 1)).float()
+    names = {base_name(name): name for name in fixed_tensors(shared_skeleton(spec))}
     own = fixed_tensors(reference)
     missing = {name for name in own if name in names}
-    buffers = ((base_name(name), buffer) for name, buffer in rebuilt.named_buffers())
     for name, given in itertools.chain(
-        buffers, read_base(build_skeleton(replace(spec, lora=None)), assets, spec.stored_vocab_size)
+        rebuilt.named_buffers(), read_base(shared_skeleton(replace(spec, lora=None)), assets, spec.stored_vocab_size)
     ):
         if name in missing and torch.equal(given.to(own[name].dtype), own[name]):
             missing.remove(name)
@@ -493,7 +493,7 @@ def _write_and_verify(spec: ModelSpec, model: nn.Module, assets: Path) -> None:
             raise ModelError(f"learners can't rebuild this model from its config: {name!r} differs; use model.factory")
         theirs[name].data = ours[name].data
     if spec.architecture is None:
-        _compare_logits(_probe(model), rebuilt)
+        _compare_logits(_probe(model, tries_training=False), rebuilt)
 
 
 def _write_fixed_tensors(model: nn.Module, rebuilt: nn.Module, path: Path, always: Container[str]) -> None:
@@ -517,7 +517,7 @@ def _save_fixed(tensors: dict[str, Tensor], path: Path) -> None:
 
 
 def _compare_logits(expected: Tensor, rebuilt: nn.Module) -> None:
-    actual = _probe(rebuilt)
+    actual = _probe(rebuilt, tries_training=True)
     if not torch.allclose(expected, actual, rtol=1e-4, atol=1e-4):
         raise ModelError(
             "learners can't rebuild this model from its config: their logits would differ by "
@@ -527,16 +527,17 @@ def _compare_logits(expected: Tensor, rebuilt: nn.Module) -> None:
         raise ModelError(f"this model attends to later tokens, so it is not a causal language model; {_USE_FACTORY}")
 
 
-def _probe(model: Any) -> Tensor:
-    """Return the logits of two short sequences that share their first token. Also try them in training mode."""
+def _probe(model: Any, *, tries_training: bool) -> Tensor:
+    """Return the logits of two short sequences that share their first token."""
     config = model.config.get_text_config()
     length = min(8, max(2, getattr(config, "max_position_embeddings", None) or 8))
     try:
         tokens = (torch.outer(torch.tensor([7, 11]), torch.arange(length)) + 5) % config.vocab_size
         with torch.no_grad(), torch.random.fork_rng(devices=[]):
             logits: Tensor = model.eval()(input_ids=tokens, use_cache=False).logits
-            with evaluation_mode(model):  # restores the buffers that training changes
-                model.train()(input_ids=tokens, labels=tokens, use_cache=False)
+            if tries_training:
+                with evaluation_mode(model):  # restores the buffers that training changes
+                    model.train()(input_ids=tokens, labels=tokens, use_cache=False)
     except Exception as error:  # inconsistent sizes often pass the constructor
         raise ModelError(f"the model fails in its forward pass: {one_line(error)}; check its config") from error
     model.train()

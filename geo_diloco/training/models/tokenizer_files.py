@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
 import math
 import os
 from collections.abc import Mapping
+from dataclasses import dataclass, field
+from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
@@ -63,22 +66,34 @@ def load_tokenizer(folder: Path) -> Any:
     """Load a tokenizer that `save_tokenizer` wrote, for encoding. Runs no code and reads nothing outside `folder`.
 
     `from_pretrained` is avoided: it passes `tokenizer_config.json` to a constructor, whose arguments can name files.
+    Callers share the result, and must not change it.
     """
-    from transformers import PreTrainedTokenizerFast
-
     try:
         config = json.loads((folder / "tokenizer_config.json").read_text("utf-8"))
         special = {key: config[key] for key in _SPECIAL_TOKENS if isinstance(config.get(key), str)}
         if not (folder / "tokenizer.json").is_file():
             return _load_python_tokenizer(folder, config, special)
-        _check_bounds(json.loads((folder / "tokenizer.json").read_bytes()))
-        return PreTrainedTokenizerFast(
-            tokenizer_file=str(folder / "tokenizer.json"),
-            split_special_tokens=config.get("split_special_tokens") is True,
-            **special,
-        )
+        path = folder / "tokenizer.json"
+        definition = _TokenizerFile(hashlib.sha256(path.read_bytes()).digest(), path)
+        return _load_fast(definition, split_special_tokens=config.get("split_special_tokens") is True, **special)
     except Exception as error:
         raise DataError(f"{folder}: no tokenizer can be loaded from it: {one_line(error)}") from error
+
+
+@dataclass(frozen=True)
+class _TokenizerFile:
+    digest: bytes
+    path: Path = field(compare=False)
+
+
+@lru_cache(maxsize=1)
+def _load_fast(definition: _TokenizerFile, **options: str | bool) -> Any:
+    from transformers import PreTrainedTokenizerFast
+
+    _check_bounds(json.loads(definition.path.read_bytes()))
+    tokenizer = PreTrainedTokenizerFast(tokenizer_file=str(definition.path), **options)
+    tokenizer("", add_special_tokens=False)  # turns stored padding and truncation off, before threads share it
+    return tokenizer
 
 
 def _check_bounds(definition: Mapping[str, Any]) -> None:

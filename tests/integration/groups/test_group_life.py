@@ -212,6 +212,7 @@ def test_alone_it_opens_no_port_and_resumes_after_ctrl_c(tmp_path):
         run.repeat()
         run.allow(math.inf)
         run.expect_end(run.owner)
+        assert "Verdict" in run.log(run.owner).partition("saved the model in model")[2]
         assert run.trained() < 1.2 * run.budget
         assert [each["state"] for each in run.ask("runs")] == ["finished"]
         assert not list(run.folder.glob("peer-*"))
