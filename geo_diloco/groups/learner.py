@@ -14,12 +14,15 @@ import signal
 import sys
 import threading
 from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING, Any, BinaryIO
 
 from geo_diloco import errors
+from geo_diloco.common.observability import compared_sizes
 from geo_diloco.config import PeerConfig, peer_config_from
-from geo_diloco.errors import GeoDilocoError, RunOverError
+from geo_diloco.errors import DiskShortageError, GeoDilocoError, RunOverError
 from geo_diloco.groups.consent import check_is_built_in
+from geo_diloco.manifest import RunManifest
 from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.system import use_utf8_output
 from geo_diloco.training.lifecycle.imports import lasting_imports, own_collector
@@ -103,8 +106,7 @@ def _train(config: PeerConfig, orders: BinaryIO, report: Report) -> None:
     order = json.loads(line)
     may_begin = _follow_in_background(orders)
 
-    def accept(peer: Peer) -> None:
-        check_is_built_in(peer.manifest)
+    def keep_base(peer: Peer) -> None:
         if order["keeps_bases"] and peer.rank == 0:
             keep_bases(RunDir(peer.run_dir), base_assets(peer.manifest))
 
@@ -113,7 +115,8 @@ def _train(config: PeerConfig, orders: BinaryIO, report: Report) -> None:
         while not (may_begin.wait(POLL_S) or peer.control.leave_reason or peer.finished):
             pass
 
-    result = join_and_train(_parsed(order["invite"]), _with_order(config, order), accept, wait_for_others)
+    check = partial(_check_run, order.get("download_limit"))
+    result = join_and_train(_parsed(order["invite"]), _with_order(config, order), keep_base, wait_for_others, check)
     report("ended", is_finished=result.is_finished, tokens=result.tokens_merged)
 
 
@@ -137,7 +140,7 @@ def _stand_by(config: PeerConfig, orders: BinaryIO, report: Report) -> None:
             check=signals.check,
             preparing=signals.raising,
             supervisor=supervisor,
-            accept=check_is_built_in,
+            accept=partial(_check_run, order.get("download_limit")),
         ) as standby,
     ):
         install_gc_policy()
@@ -150,6 +153,17 @@ def _stand_by(config: PeerConfig, orders: BinaryIO, report: Report) -> None:
                 was_finished = not was_finished
                 report("complete", is_complete=was_finished)
     report("ended", is_finished=was_finished)
+
+
+def _check_run(download_limit: int | None, manifest: RunManifest) -> None:
+    check_is_built_in(manifest)
+    size = sum(each.size for each in manifest.assets)
+    if download_limit is not None and size > download_limit:
+        need, allowed = compared_sizes(size, download_limit)
+        raise DiskShortageError(
+            f"the run's files have {need}, and without --max-disk this member downloads at most {allowed}",
+            remedy="join with a --max-disk that has room for them",
+        )
 
 
 def _with_order(config: PeerConfig, order: dict[str, Any]) -> PeerConfig:

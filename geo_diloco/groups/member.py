@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 import socket
 import time
@@ -42,6 +43,8 @@ from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.status import RunStatus
 
 CHECK_IN_S = 0.5
+READY_CHECK_IN_S = 0.2
+"""The time between check-ins while a learner waits for the order to begin."""
 SEARCH_S = 2.0
 """The time between check-ins while the owner is away."""
 ASK_STANDBYS_S = 5.0
@@ -281,7 +284,10 @@ class GroupMember:
         folder = self._membership.run_folder(self._run)
         if not learner.run and not is_held(folder):  # the learner of a member that was killed may still be leaving
             settings = {"contacts": announced.standbys, "max_disk": self._within_disk(config).max_disk or None}
-            order = JoinOrder(invite=announced.invite, run_dir=folder, keeps_bases=True, settings=settings)
+            limit = None if config.max_disk else self._membership.default_limit()
+            order = JoinOrder(
+                invite=announced.invite, run_dir=folder, keeps_bases=True, settings=settings, download_limit=limit
+            )
             learner.join(self._run, order)
             self.tell(f"{announced.title}: loading")
         if announced.stage == GroupStage.TRAINING:
@@ -462,16 +468,19 @@ async def _follow(member: GroupMember, membership: MemberFolder, **description: 
         nonlocal is_member
         while True:
             was_cut_off = bool(client.obstacle)
-            answer = await client.check_in(**member.report())
+            report = member.report()
+            answer = await client.check_in(**report)
             if bool(client.obstacle) != was_cut_off:
                 member.tell("connected again" if was_cut_off else f"{client.obstacle}; trying again", topic="link")
             if answer is not None and answer.stage == GroupStage.REFUSED:
                 is_member = False
                 member.is_leaving = True
                 return
-            if answer is not None:
+            if answer is None:
+                await asyncio.sleep(SEARCH_S)
+            else:
                 member.hear(answer)
-            await asyncio.sleep(SEARCH_S if answer is None else CHECK_IN_S)
+                await _wait_for_news(member, report["state"])
 
     async def keep_asking_standbys() -> None:
         while True:
@@ -496,6 +505,15 @@ async def _follow(member: GroupMember, membership: MemberFolder, **description: 
             async with asyncio.timeout(1.0):
                 await client.check_in(state=MemberState.OFFLINE)
     return is_member
+
+
+async def _wait_for_news(member: GroupMember, told: MemberState) -> None:
+    """Return when the next check-in is due, or when the member's state is no longer the one that the owner was told."""
+    period_s = READY_CHECK_IN_S if told == MemberState.READY else CHECK_IN_S
+    for _ in range(math.ceil(period_s / TICK_S)):
+        await asyncio.sleep(TICK_S)
+        if member.report()["state"] != told:
+            return
 
 
 def _obey(member: GroupMember, membership: MemberFolder, request: str) -> PeerState:

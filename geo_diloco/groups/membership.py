@@ -23,7 +23,7 @@ from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.system import autostart
 
 BASES_BYTES = 50_000_000_000
-"""Without `--max-disk`, bases take at most this much, and at most half of the space that is free for them."""
+"""Without `--max-disk`, bases and a run's files take at most this much, and half of the space that is free for them."""
 ABANDONED_S = 86400.0
 """How long the files of a run are kept after its owner has stopped it."""
 KEPT_DAYS = 14
@@ -172,14 +172,21 @@ class MemberFolder:
         has_state = RunDir(self.standby_folder(run)).joined.exists()
         return has_state and (self.awaited is None or run in self.awaited)
 
+    def default_limit(self) -> int:
+        """Return the bytes that downloads may take without `--max-disk`."""
+        taken = max(bases_bytes(self.root), self._runs_bytes())  # a run links to its base
+        return min(BASES_BYTES, (shutil.disk_usage(self.root).free + taken) // 2)
+
+    def _runs_bytes(self) -> int:
+        return sum(RunDir(each).num_bytes() for run in self._run_folders() for each in (run, run / STANDBY_FOLDER))
+
     def limit_disk(self, max_disk: int, bases: Mapping[str, int]) -> None:
         """Delete other bases until they fit beside the current run, which has these."""
-        limit = max_disk or min(BASES_BYTES, (shutil.disk_usage(self.root).free + bases_bytes(self.root)) // 2)
-        stored = sum(RunDir(each).num_bytes() for run in self._run_folders() for each in (run, run / STANDBY_FOLDER))
+        limit = max_disk or self.default_limit()
         needed = sum(bases.values())
-        if max_disk and needed > max_disk:  # the run will be skipped
+        if needed > limit:  # the run will be skipped
             needed = 0
-        prune_bases(self.root, limit - max(stored, needed), bases)
+        prune_bases(self.root, limit - max(self._runs_bytes(), needed), bases)
 
 
 def _add_contacts(announcement: Announcement) -> None:

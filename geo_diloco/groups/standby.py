@@ -89,7 +89,9 @@ class MemberStandby:
         settings = {"host": "0.0.0.0" if config.announce else "127.0.0.1"} | settings
         settings = peer_config_from(settings).model_dump(mode="json", exclude_unset=True, exclude={"dht_host"})
         settings["contacts"] = announced.standbys
-        process.join(announced.run, JoinOrder(invite=announced.standby_invite, run_dir=folder, settings=settings))
+        limit = None if config.max_disk else self._membership.default_limit()
+        order = JoinOrder(invite=announced.standby_invite, run_dir=folder, settings=settings, download_limit=limit)
+        process.join(announced.run, order)
 
     def leave(self) -> None:
         if self._process is not None:

@@ -7,7 +7,9 @@ from typing import NamedTuple
 
 from geo_diloco.config import PeerConfig
 from geo_diloco.errors import ModelError
-from geo_diloco.node.api.launch import join
+from geo_diloco.manifest import RunManifest
+from geo_diloco.node.api.fitting import PeerFitting
+from geo_diloco.node.api.launch import open_peer
 from geo_diloco.node.api.peer import Peer
 from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.training.loop.builtin import train
@@ -21,11 +23,23 @@ class Participation(NamedTuple):
 
 
 def join_and_train(
-    invite: Invite, config: PeerConfig, accept: Callable[[Peer], None], on_ready: Callable[[Peer], None]
+    invite: Invite,
+    config: PeerConfig,
+    accept: Callable[[Peer], None],
+    on_ready: Callable[[Peer], None],
+    before_download: Callable[[RunManifest], None] = lambda manifest: None,
 ) -> Participation:
-    """`accept` may raise to refuse the run, before any data is read. `on_ready` is called before the first step."""
+    """`before_download` may raise to refuse the run, and so may `accept`, before any data is read.
+
+    `on_ready` is called before the first step.
+    """
+
+    def check(manifest: RunManifest, fitting: PeerFitting) -> None:
+        before_download(manifest)
+        fitting.check_before_download(manifest)
+
     is_finished = False
-    with join(invite, config) as peer:
+    with open_peer(invite, config, check) as peer:
         accept(peer)
         peer.prepare(fit=True)
         try:

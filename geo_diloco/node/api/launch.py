@@ -18,6 +18,7 @@ from geo_diloco.config import PeerConfig, peer_config_from
 from geo_diloco.config.peer import SIDECAR_VARIABLE
 from geo_diloco.errors import ConfigError, UserError
 from geo_diloco.manifest import RunManifest
+from geo_diloco.node.api.fitting import RunCheck
 from geo_diloco.node.api.founder import Founder, ListeningPeer
 from geo_diloco.node.api.peer import Peer
 from geo_diloco.node.api.separate import SeparatePeer
@@ -164,10 +165,17 @@ def join(invite: str | Path | Invite = FROM_ENVIRONMENT, config: PeerConfig | No
     parsed, config = _invite(invite), _settings(config, settings)
     if settings.get("backup") and config.backup and not config.can_serve:
         raise ConfigError("backup: only applies to a peer that can be syncer; give announce or relay")
+    return open_peer(parsed, config)
+
+
+def open_peer(invite: Invite, config: PeerConfig, accept: RunCheck = lambda *_: None) -> Peer:
+    """Return the kind of peer that the launcher and `parallel` call for."""
     if config.can_serve:
         require_dht_for_standby()
     if config.parallel == "off":
-        return SeparatePeer(parsed, config, 'parallel="off"') if launched_ranks() > 1 else _join_alone(parsed, config)
+        if launched_ranks() > 1:
+            return SeparatePeer(invite, config, 'parallel="off"', accept)
+        return _join_alone(invite, config, accept)
     num_ranks = launched_ranks(any_launcher=config.parallel is not None)
     if config.parallel is not None and not num_ranks:
         raise ConfigError(
@@ -175,24 +183,24 @@ def join(invite: str | Path | Invite = FROM_ENVIRONMENT, config: PeerConfig | No
             f"`torchrun --nproc-per-node N -m geo_diloco join INVITE --parallel {config.parallel}`"
         )
     if num_ranks <= 1:
-        return _join_alone(parsed, config)
+        return _join_alone(invite, config, accept)
     if config.parallel is None:
-        digest = hashlib.sha256(repr((parsed.run, parsed.token, parsed.secret)).encode()).hexdigest()
+        digest = hashlib.sha256(repr((invite.run, invite.token, invite.secret)).encode()).hexdigest()
         if (reason := _agreement.reason_to_separate(digest, config.run_dir)) is not None:
-            return SeparatePeer(parsed, config, reason)
+            return SeparatePeer(invite, config, reason, accept)
     from geo_diloco.node.api.ranks import DistributedPeer  # FSDP and DTensor are slow to import
 
-    return DistributedPeer(parsed, config)
+    return DistributedPeer(invite, config, accept)
 
 
-def _join_alone(invite: Invite, config: PeerConfig) -> Peer:
+def _join_alone(invite: Invite, config: PeerConfig, accept: RunCheck) -> Peer:
     """Return a single-process peer. In a notebook, first close the peer left by an earlier run of the cell."""
     if not hasattr(sys, "ps1"):  # set by Python's prompt and by IPython
-        return Peer(invite, config)
+        return Peer(invite, config, accept)
     key = invite.run, config.run_dir and config.run_dir.resolve(), threading.get_ident()
     if (earlier := _interactive_peers.get(key)) is not None:
         earlier._yield_to_new_join()
-    peer = _interactive_peers[key] = Peer(invite, config)
+    peer = _interactive_peers[key] = Peer(invite, config, accept)
     return peer
 
 

@@ -93,10 +93,9 @@ async def _join(
 ) -> ListeningLauncher:
     """Find the run, then restore or download its state. Raises LayoutError or RunDirError."""
     await check_relay(config)
-    join = await enter(invite, run_dir, config, log)
+    join = await enter(invite, run_dir, config, log, accept=accept)
     async with AsyncExitStack() as on_failure:
         on_failure.push_async_callback(join.close)
-        accept(join.manifest)
         layout = await asyncio.to_thread(checked_layout, join.manifest, config)
         check_resources(join.manifest, layout, "syncer", config, run_dir.root)
         ctx = await asyncio.to_thread(join.open_node, "syncer", layout, config)

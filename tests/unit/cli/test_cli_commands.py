@@ -116,7 +116,7 @@ class FakeNode:
         return self.replayed
 
     @contextlib.contextmanager
-    def join(self, invite: Invite, config: PeerConfig) -> Iterator[FakeNode]:
+    def join(self, invite: Invite, config: PeerConfig, accept: Any) -> Iterator[FakeNode]:
         self.calls.append(("learner", invite, config))
         yield self
 
@@ -142,7 +142,7 @@ def node(monkeypatch: pytest.MonkeyPatch) -> FakeNode:
         "replay",
     ):
         monkeypatch.setitem(vars(module), name, getattr(fake, name))  # setattr would import the real one
-    monkeypatch.setattr("geo_diloco.node.api.builtin.join", fake.join)
+    monkeypatch.setattr("geo_diloco.node.api.builtin.open_peer", fake.join)
     monkeypatch.setattr("geo_diloco.node.api.builtin.train", lambda peer, on_start: fake.calls.append(("train", peer)))
     return fake
 

@@ -3,6 +3,7 @@
 import os
 import time
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 
@@ -199,6 +200,16 @@ def test_the_bases_that_were_used_last_stay_within_the_limit(tmp_path):
     assert kept(300, {"d" * 64: 400}) == ["a", "b", "c"]  # that run will be skipped
     assert kept(250, {"a" * 64: 100}) == ["a", "c"]
     assert kept(250, {"d" * 64: 100}) == ["c"]
+
+
+@pytest.mark.parametrize(
+    ("settings", "free_gb", "limit"), [({}, 500, 50e9), ({}, 40, 20e9), ({"max_disk": "90GB"}, 500, None)]
+)
+def test_a_download_has_a_default_limit(tmp_path, monkeypatch, settings, free_gb, limit):
+    monkeypatch.setattr("shutil.disk_usage", lambda path: SimpleNamespace(free=free_gb * 10**9))
+    bench = Bench(tmp_path, monkeypatch, **settings)
+    bench.tell(GroupStage.GATHERING)
+    assert bench.learners[-1].order.download_limit == limit
 
 
 def test_leaving_deletes_only_the_members_files(tmp_path):

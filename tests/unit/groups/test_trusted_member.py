@@ -8,7 +8,7 @@ import pytest
 from geo_diloco.config import default_root
 from geo_diloco.errors import GeoDilocoError
 from geo_diloco.groups import member as member_module
-from geo_diloco.groups.membership import KEPT_DAYS
+from geo_diloco.groups.membership import BASES_BYTES, KEPT_DAYS
 from geo_diloco.groups.process import LearnerOutcome
 from geo_diloco.groups.standby import ATTEMPTS
 from geo_diloco.node.folder.rundir import RunDir
@@ -71,6 +71,12 @@ def test_a_standby_opens_a_port_only_if_its_user_says_so_and_shares_the_limits(s
     assert not learner.config.can_serve
     assert learner.config.max_up + standby.order.settings["max_up"] == 10**6
     assert learner.order.settings["max_disk"] + standby.order.settings["max_disk"] == 10**10
+
+
+def test_a_standbys_download_has_a_default_limit(start):
+    bench = start()
+    bench.tell(GroupStage.TRAINING, **TRUSTED)
+    assert 0 < bench.standbys[-1].order.download_limit <= BASES_BYTES
 
 
 def test_a_resting_member_does_not_stand_by(start):
