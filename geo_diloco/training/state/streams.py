@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 from geo_diloco.numerics.buffers import zero_vector
-from geo_diloco.training.devices import device_module, has_streams
+from geo_diloco.training.devices import device_module, has_streams, select_device
 from geo_diloco.training.lifecycle.memory import is_out_of_memory
 
 Wait = Callable[[], object]
@@ -71,6 +71,7 @@ class Uploader:
 
     def upload(self, pairs: Iterable[tuple[Tensor, Tensor]], after: Any) -> Any:
         """Queue a copy for each (target, host) pair, and return the event of their end. Runs on a worker thread."""
+        select_device(self._device)
         self._stream.wait_event(after)
         with self._module.stream(self._stream):
             for target, host in pairs:
@@ -108,7 +109,7 @@ def copy_to_host(pairs: Iterable[tuple[Tensor, Tensor]]) -> Wait:
                 events[tensor.device] = _download(tensor, host)
                 continue
         host.copy_(tensor)
-    return partial(_wait, list(events.values()))
+    return partial(_wait, events)
 
 
 def add_from_host(pairs: Iterable[tuple[Tensor, Tensor]]) -> Wait:
@@ -124,7 +125,7 @@ def add_from_host(pairs: Iterable[tuple[Tensor, Tensor]]) -> Wait:
             if not _is_refused_allocation(error, tensor.device):
                 raise
             tensor.copy_(tensor.cpu().add_(host))
-    return partial(_wait, list(events.values()))
+    return partial(_wait, events)
 
 
 def _is_refused_allocation(error: RuntimeError, device: torch.device) -> bool:
@@ -168,6 +169,7 @@ def _record(stream: Any, device: torch.device) -> Any:
     return event
 
 
-def _wait(events: list[Any]) -> None:
-    for event in events:
-        event.synchronize()
+def _wait(events: dict[torch.device, Any]) -> None:
+    for device, event in events.items():
+        with device_module(device).device(device):  # the caller's thread may be on another card
+            event.synchronize()
