@@ -122,7 +122,7 @@ def _generation_plans(spec: ModelSpec, device: torch.device) -> Iterator[Generat
     dtype = pick_dtype("auto", device, spec)
     tensors = list(base_layout(spec).parameters.values())
     main_memory = resources.available_memory()
-    free = (main_memory if uses_main_memory(device) else free_memory(device)) - RESERVE_BYTES
+    free = _device_budget(device, main_memory) - RESERVE_BYTES * (device.type == "cpu")
     plan = partial(GenerationPlan, is_compact=True, free_bytes=round(USABLE_SHARE * free))
     whole = sum(frozen_tensor_bytes(each, dtype.itemsize, quantized=False) for each in tensors)
     size = partial(frozen_tensor_bytes, itemsize=min(dtype.itemsize, stored_precision(spec).itemsize))
@@ -130,10 +130,13 @@ def _generation_plans(spec: ModelSpec, device: torch.device) -> Iterator[Generat
     if device.type == "cpu" or whole + blocks.total() <= main_memory:
         yield plan(placement=Placement(device, dtype), needed_bytes=whole, is_compact=False)
     yield plan(placement=Placement(device, dtype), needed_bytes=blocks.total())
+    plan = partial(plan, free_bytes=free)  # as in training, memory is not kept spare at the price of streaming
     if has_quantizer():
         expanded = max((size(each, quantized=False) for each in tensors if not each.embedding), default=0)
         needed = sum(size(each, quantized=True) for each in tensors) + expanded
         yield plan(placement=Placement(device, dtype, quantize=True), needed_bytes=needed)
+    else:
+        yield plan(placement=Placement(device, dtype), needed_bytes=blocks.total())
     outside = blocks.pop("", 0) * (device.type != "cpu")
     if blocks:
         streamed = Placement(device, dtype, streaming=Streaming())
@@ -242,10 +245,15 @@ def _workloads(base: Workload, config: PeerConfig, sequence_length: int) -> Iter
 
 def _budget(manifest: RunManifest, layout: Layout, config: PeerConfig, device: torch.device) -> int:
     """Return the memory that one rank's training may take on the device."""
-    if not uses_main_memory(device):
-        return free_memory(device) - RESERVE_BYTES
-    host = _host_budget(manifest, layout, config)
-    return host if device.type == "cpu" else min(host, free_memory(device)) - RESERVE_BYTES
+    return _device_budget(device, _host_budget(manifest, layout, config))
+
+
+def _device_budget(device: torch.device, host_bytes: int) -> int:
+    """Return what a model may take on the device, if this much main memory is left for it."""
+    if device.type == "cpu":
+        return host_bytes
+    free = free_memory(device)
+    return (min(host_bytes, free) if uses_main_memory(device) else free) - RESERVE_BYTES
 
 
 def _host_budget(manifest: RunManifest, layout: Layout, config: PeerConfig) -> int:

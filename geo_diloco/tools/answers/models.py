@@ -26,6 +26,8 @@ from geo_diloco.tools.admin.export import ExportChoices, weights_of, write_expor
 from geo_diloco.tools.admin.runs import find_run
 from geo_diloco.tools.admin.weights import StoredWeights
 from geo_diloco.training.chat.prompting import Prompting
+from geo_diloco.training.devices import select_device
+from geo_diloco.training.loop.builtin import mixed_precision
 from geo_diloco.training.models.base_files import write_tokenizer_files
 from geo_diloco.training.models.base_weights import is_large_base, stored_precision
 from geo_diloco.training.models.builder import build_model
@@ -57,6 +59,7 @@ class ChatOpener:
 
     def __init__(self, device: str, scratch: Path, log: EventLog) -> None:
         self._device = likely_device(device)
+        select_device(self._device)
         self._scratch = scratch
         self._log = log
 
@@ -100,31 +103,35 @@ class ChatOpener:
         if placement.dtype == torch.float32 and not is_compact:
             model.float()
         write_tokenizer_files(manifest, weights.folder.assets, self._scratch)
-        return _with_and_without_adapter(model.eval(), open_tokenizer(str(self._scratch)))
+        return _with_and_without_adapter(_with_autocast(model.eval(), open_tokenizer(str(self._scratch)), placement))
 
     def _open_adapter(self, folder: Path) -> dict[str, ChatModel]:
         config = _read_json(folder / ADAPTER_CONFIG)
         base = ModelSpec(pretrained=str(config.get("base_model_name_or_path")), revision=config.get("revision"))
         tokenizer = open_tokenizer(str(folder)) if has_tokenizer(folder) else _tokenizer_of(base)
-        return _with_and_without_adapter(with_adapter(self._load(base), folder, len(tokenizer)), tokenizer)
+        chat = self._load(base, tokenizer)
+        return _with_and_without_adapter(replace(chat, model=with_adapter(chat.model, folder, len(tokenizer))))
 
     def _open_whole(
         self, name: str, *, with_base: bool, run: tuple[RunManifest, RunDir] | None = None
     ) -> dict[str, ChatModel]:
         spec = ModelSpec(pretrained=name)
         base = _base_of(name, run) if with_base else None
-        model = ChatModel(self._load(spec), _tokenizer_of(spec))
+        model = self._load(spec)
         if base is None:
             return {"model": model}
-        initial = self._load(base)
-        fit_embeddings(initial, len(model.tokenizer))
-        initial.generation_config = model.model.generation_config
-        return {"base": replace(model, model=initial), "model": model}
+        initial = self._load(base, model.tokenizer)
+        fit_embeddings(initial.model, len(model.tokenizer))
+        initial.model.generation_config = model.model.generation_config
+        return {"base": initial, "model": model}
 
-    def _load(self, spec: ModelSpec) -> Any:
+    def _load(self, spec: ModelSpec, tokenizer: Any = None) -> ChatModel:
         spec = with_config(spec)
         placement, is_compact = self._fit(spec)
-        return load_placed(spec, placement, is_compact=is_compact)
+        model = load_placed(spec, placement, is_compact=is_compact)
+        if tokenizer is None:
+            tokenizer = _tokenizer_of(spec)
+        return _with_autocast(model, tokenizer, placement) if is_compact else ChatModel(model, tokenizer)
 
     def _fit(self, spec: ModelSpec) -> tuple[Placement, bool]:
         plan = fit_generation(spec, self._device)
@@ -132,8 +139,12 @@ class ChatOpener:
         return plan.placement, plan.is_compact
 
 
-def _with_and_without_adapter(model: Any, tokenizer: Any) -> dict[str, ChatModel]:
-    return {"base": ChatModel(model, tokenizer, model.disable_adapter), "model": ChatModel(model, tokenizer)}
+def _with_autocast(model: Any, tokenizer: Any, placement: Placement) -> ChatModel:
+    return ChatModel(model, tokenizer, precision=partial(mixed_precision, placement.device, placement.dtype))
+
+
+def _with_and_without_adapter(chat: ChatModel) -> dict[str, ChatModel]:
+    return {"base": replace(chat, context=chat.model.disable_adapter), "model": chat}
 
 
 def _tokenizer_of(spec: ModelSpec) -> Any:

@@ -47,6 +47,8 @@ class ChatModel:
     context: Callable[[], AbstractContextManager[object]] = nullcontext
     """Holds while it generates, such as one that disables an adapter."""
     prompting: Prompting = field(default_factory=Prompting)
+    precision: Callable[[], AbstractContextManager[object]] = nullcontext
+    """A model that is placed as a learner's base needs autocast, since its vectors may stay in float32."""
 
     def answer(self, messages: Messages, max_tokens: int, show: Callable[[str], object]) -> str:
         """Return the next message, and pass its parts to `show` as they come. Raises DataError or ModelError."""
@@ -88,7 +90,7 @@ class ChatModel:
     def generate(self, tokens: Tensor, mask: Tensor, count: int, **options: Any) -> Any:
         """Add up to `count` tokens to each row, and return the sequences with their cache."""
         options |= greedy_options(self.model, count) | {"return_dict_in_generate": True, "cache_implementation": None}
-        with self.context(), torch.inference_mode(), no_progress_bar(quiet=True):
+        with self.context(), self.precision(), torch.inference_mode(), no_progress_bar(quiet=True):
             return self.model.generate(input_ids=tokens, attention_mask=mask, **options)
 
     @cached_property
