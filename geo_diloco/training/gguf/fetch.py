@@ -64,9 +64,10 @@ def _download(scratch: Path) -> Path:
     result = subprocess.run(command, env=_pip_environment(), stdin=subprocess.DEVNULL, capture_output=True, check=False)
     if result.returncode:
         reason = " ".join(result.stderr.decode(errors="replace").split())[-600:]
+        on_windows = "enable long paths in Windows (docs/guides/install.md), " * (sys.platform == "win32")
         raise ConfigError(
             f"--gguf: pip could not download llama.cpp's converter ({printable(reason)})",
-            remedy="check the network and pip's index, or leave out --gguf; see docs/guides/exporting.md",
+            remedy=f"{on_windows}check the network and pip's index, or leave out --gguf; see docs/guides/exporting.md",
         )
     return next(scratch.glob("*.tar.gz"))
 
