@@ -6,11 +6,12 @@ import re
 import secrets
 import time
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
 from geo_diloco.config import PeerConfig
-from geo_diloco.errors import ConfigError, DirectoryError, SlowError
+from geo_diloco.errors import ConfigError, DirectoryError, RemoteProtocolError, SlowError
 from geo_diloco.groups.folder import GroupRecord, MemberRecord, MemberSighting
 from geo_diloco.groups.host import GroupHost
 from geo_diloco.groups.member import member_name
@@ -19,8 +20,9 @@ from geo_diloco.groups.runs.progress import MachineProgress
 from geo_diloco.groups.site import GpuLearners
 from geo_diloco.manifest import RunManifest
 from geo_diloco.node.folder.credentials import LEARNER_INVITE_NAME
-from geo_diloco.node.folder.rundir import is_held
+from geo_diloco.node.folder.rundir import RunDir, is_held
 from geo_diloco.protocol.access import AccessRole
+from geo_diloco.runtime.discovery.contacts import Contacts, read_contacts, write_contacts
 from geo_diloco.runtime.wire.group import BASES_MAX, GroupStage, MemberState, StandbyState
 from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.runtime.wire.status import LearnerInfo, RunStatus
@@ -220,6 +222,16 @@ class GroupCrew:
                 for peer in (peer for peer, stem in stems.items() if stem in own):
                     member.add_peer(peer)
                 member.standby_address = addresses.get(_invite_stem("standby", key), member.standby_address)
+        if is_shared:
+            self._save_contacts(Contacts(tuple(addresses.values())))
+
+    def _save_contacts(self, servers: Contacts) -> None:
+        """The owner's commands need them, and a founder that hands over may leave before it has saved them itself."""
+        path = RunDir(self._run_dir).contacts
+        with suppress(OSError, RemoteProtocolError):  # the founder reports a damaged file
+            saved = read_contacts(path)
+            if not set(servers.addresses) <= set(saved.addresses):
+                write_contacts(path, servers.before(saved))
 
     def _state(self, seen: MemberSighting) -> str:
         """A member that has not heard of this run yet is about to load it."""

@@ -223,7 +223,7 @@ def load_owned_run(where: str, key: Path | None, contacts: Sequence[str] = ()) -
         raise ConfigError("an invite alone has no key: give --key with the founder's key.pem, or its run directory")
     if not key.is_file():
         raise ConfigError(f"{key} is not a file: give --key with the founder's key.pem")
-    known = known_contacts(invite.run, checked_contacts(contacts))
+    known = known_contacts(invite.run, checked_contacts(contacts), *filter(None, [folder]))
     root = None if folder is None else folder.root
     return OwnedRun(invite=invite, identity=Identity.load_or_create(key), local_url=url, known=known, folder=root)
 

@@ -79,6 +79,7 @@ def test_a_site_of_two_nodes_takes_over_a_pretraining_run_and_its_extension(tmp_
         assert f"{site} goes on with the run" in run.command("start", "run.toml", "--group", "lab", "--detach")
         assert run.members()[site]["state"] == "training"
         assert "handed over" in run.command("runs")
+        assert not run.ask("status")["is_founder"]
         run.allow(math.inf)
         run.wait_said(site, "finished, with")
         run.wait(lambda: run.members()[site]["holds_model"], "the site to hold the model")
