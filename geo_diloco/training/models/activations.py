@@ -128,8 +128,10 @@ def _trace(model: Any, kind: PassKind) -> Activations:
         layers.append(sum(sizes[layers.pop() :]))
 
     repeats = _RepeatedLayers(sizes)
+    has_router_loss = getattr(model.config.get_text_config(), "output_router_logits", False)  # reads every layer
     for layer in layers_of(model):
-        layer.forward = partial(repeats.forward, layer.forward, _structure_of(layer))
+        if not has_router_loss:
+            layer.forward = partial(repeats.forward, layer.forward, _structure_of(layer))
         layer.register_forward_pre_hook(enter)
         layer.register_forward_hook(leave)
     with (

@@ -181,7 +181,8 @@ def _cast(name: str, tensor: Tensor, *, dtype: str, kept: Sequence[str]) -> Tens
     if dtype == "float32" or not tensor.is_floating_point() or any(part in name for part in kept):
         return tensor
     cast = tensor.to(DTYPES[dtype])
-    if cast.isinf().any() and not tensor.isinf().any():
+    is_finite = not cast.numel() or all(extreme.isfinite() for extreme in cast.aminmax())  # faster than `isinf`
+    if not is_finite and cast.isinf().any() and not tensor.isinf().any():
         raise ConfigError(f"--dtype {dtype}: {name} has values beyond its range; use bfloat16 or float32")
     return cast
 

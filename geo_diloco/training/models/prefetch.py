@@ -29,7 +29,9 @@ STOP_S = 2.0
 @contextmanager
 def prefetching(name: str | None, revision: str | None) -> Iterator[Callable[[], None]]:
     """Yield a function that makes the download's progress visible."""
-    if name is None or not is_hub_name(name) or _is_cached(name, revision):
+    from huggingface_hub import constants
+
+    if name is None or not is_hub_name(name) or constants.HF_HUB_OFFLINE or _is_cached(name, revision):
         yield lambda: None
         return
     command = [sys.executable, "-P", "-m", __name__, name, revision or ""]

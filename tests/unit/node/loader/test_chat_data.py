@@ -70,6 +70,8 @@ def write_text(path, count):
 @pytest.mark.parametrize("serve", [True, False])
 def test_each_conversation_is_trained_on_once_or_held_out(tmp_path, monkeypatch, serve):
     monkeypatch.setattr(index, "CHUNK_BYTES", 1 << 16)
+    if serve:  # its file is not parsed again after the scan
+        monkeypatch.setattr("geo_diloco.node.startup.corpus.chunk_function", None)
     chats = numbered_chats(1500)
     run = Run(tmp_path, source=str(write_chats(tmp_path / "c/a.jsonl", chats + chats[:300])), serve=serve)
     assert run.manifest.data.chat == ChatSpec(template="plain", packing=True, revision=1)
