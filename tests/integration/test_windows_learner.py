@@ -18,8 +18,10 @@ from geo_diloco.tape.tail import last_totals
 from geo_diloco.tape.writer import SEGMENTS_KEPT
 from geo_diloco.training.checkpoint.store import load_learner
 from tests.support.chats import numbered_chats, published_template, save_chat_model, write_chats
+from tests.support.console import send_console_event
 from tests.support.elected_run import ElectedRun
 from tests.support.releases import REPOSITORY
+from tests.support.systems import CTRL_CLOSE_EVENT
 from tests.support.waiting import LIMIT_S
 
 WINDOWS_PYTHON = os.environ.get("TEST_WINDOWS_PYTHON")
@@ -67,7 +69,7 @@ class MixedRun(ElectedRun):
 @pytest.fixture
 def run(tmp_path, monkeypatch):
     monkeypatch.setenv("PYTHONPATH", str(REPOSITORY))
-    monkeypatch.setenv("TEST_CLOSE_CONSOLE", str(tmp_path / "close"))
+    monkeypatch.setenv("TEST_CONSOLE", str(tmp_path / "console"))
     save_chat_model(tmp_path / "base", published_template("smollm2"))
     write_chats(tmp_path / "chats.jsonl", numbered_chats(300))
     with closing(MixedRun(tmp_path, num_commits=1)) as made:
@@ -114,10 +116,9 @@ def test_a_windows_learner_trains_through_a_compaction_a_kill_and_a_failover(run
     run.wait_merged()
     assert json.loads(run.command("status", invite, "--json"))["term"] > status["term"]
 
-    (run.root / "close").touch()
+    send_console_event(run.root / "console", CTRL_CLOSE_EVENT)
     assert run.learners[WINDOWS].wait(LIMIT_S) == 0
     assert load_learner(folder / "checkpoint").step == last_totals(folder / "tape.jsonl").step
-    (run.root / "close").unlink()
     run.start_windows_learner()
     syncer, _ = run.wait_syncer()
     run.finish()
