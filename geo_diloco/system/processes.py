@@ -21,10 +21,15 @@ _CURRENT_THREAD = ctypes.c_void_p(-2)
 _THREAD_PRIORITY_BELOW_NORMAL = -1
 
 
-def start_detached(command: Sequence[str], **options: Any) -> subprocess.Popen[bytes]:
-    """Start a child that neither Ctrl-C nor the closing of the terminal reaches. The options are those of `Popen`."""
+def start_detached(
+    command: Sequence[str], *, writes_to_terminal: bool = False, **options: Any
+) -> subprocess.Popen[bytes]:
+    """Start a child that neither Ctrl-C nor the closing of the terminal reaches. The options are those of `Popen`.
+
+    On Windows, one that `writes_to_terminal` must share the console, and so ends when that is closed.
+    """
     if sys.platform == "win32":
-        flags = subprocess.CREATE_NO_WINDOW | subprocess.CREATE_NEW_PROCESS_GROUP
+        flags = subprocess.CREATE_NEW_PROCESS_GROUP | (0 if writes_to_terminal else subprocess.CREATE_NO_WINDOW)
         return subprocess.Popen(command, creationflags=flags, **options)
     return subprocess.Popen(command, start_new_session=True, **options)
 
