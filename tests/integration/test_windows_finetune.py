@@ -109,7 +109,7 @@ def test_alone_it_resumes_after_ctrl_c_and_its_model_answers(machines, tmp_path)
     (tmp_path / "questions").write_text("Привет\n", "utf-8")
     assert "base:" in machines.command("chat", run, "--compare", "--max-tokens", 4, TEST_INPUT="questions")
     machines.command("remove", run, "--yes")
-    assert not list(tmp_path.glob("owner/geo_diloco/runs/*/*.pem"))
+    assert not list(tmp_path.glob("owner/geo_diloco/runs/founder-*"))
 
 
 def test_in_a_group_it_hands_over_through_a_relay_and_extends_at_its_own_port(machines, tmp_path):
