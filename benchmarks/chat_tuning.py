@@ -63,9 +63,9 @@ def open_chats(count: int, chance: random.Random) -> list[Chat]:
     return chance.sample(list(lines.values()), count)
 
 
-def write_chats(path: Path, count: int, tested: int) -> tuple[list[Chat], list[Chat]]:
+def write_chats(path: Path, count: int, tested: int, seed: int = 0) -> tuple[list[Chat], list[Chat]]:
     """Write `count` chats. Return `tested` further checkable ones, and a third as many open ones."""
-    chance = random.Random(0)
+    chance = random.Random(seed)
     checkable, others = (
         checkable_chats(count - count // 4 + tested, chance),
         open_chats(count // 4 + tested // 3, chance),
