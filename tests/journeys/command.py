@@ -105,11 +105,12 @@ def _use_recording_learners():
 
 def _stream_base():
     from geo_diloco.node.resources import fitting
+    from geo_diloco.training.evaluation import cost
     from geo_diloco.training.models import base_weights
 
     forms = fitting._base_forms
     fitting._base_forms = lambda *arguments: forms(*arguments)[-1:]
-    base_weights.LARGE_BASE_BYTES = 0
+    base_weights.LARGE_BASE_BYTES = cost.LARGE_PARAMETERS = 0
 
 
 def main():

@@ -16,14 +16,17 @@ TOKENS_MAX = 400
 
 def use_card():
     import tests.support.simulated_device  # noqa: F401
+    from geo_diloco.groups import learner
     from geo_diloco.training.evaluation import cost
+    from geo_diloco.training.models import base_weights
 
     def report_cpu_pass(module, _, output):
         is_real = isinstance(module, torch.nn.Embedding) and type(output) is torch.Tensor
         if is_real and output.device.type == "cpu":
             print(CPU_PASS, file=sys.stderr)
 
-    cost.LARGE_PARAMETERS = 0
+    cost.LARGE_PARAMETERS = base_weights.LARGE_BASE_BYTES = 0
+    learner._gpus = lambda config: []  # --device has no name for this kind of card
     register_module_forward_hook(report_cpu_pass)
 
 
@@ -65,9 +68,9 @@ def only_cards_ran_the_model(run, status, folder):
     from tests.journeys import command, task
 
     (run.root / "questions").write_text(task.examples()[1][0][0] + "\n")
-    run.begin("chat", "chat", folder, "--temperature", 0, variables={command.ANSWERS_VARIABLE: "questions"})
+    run.begin("chat", "chat", folder, "--max-tokens", 8, variables={command.ANSWERS_VARIABLE: "questions"})
     run.expect_end("chat")
-    assert "Only " in run.log("chat")
+    assert any(word in run.log("chat") for word in task.COLOURS)
     said = "".join(each.read_text() for each in run.root.glob("**/*.log"))
     assert CPU_PASS not in said
     assert "overflows float16" in said

@@ -65,6 +65,7 @@ from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.invite import BOOTSTRAPS_MAX, CONTACTS_MAX, Invite
 from geo_diloco.runtime.wire.signed import Signed
 from geo_diloco.runtime.wire.urls import is_bootstrap_url
+from geo_diloco.training.evaluation.cost import is_large
 from geo_diloco.training.models.builder import initial_trainable, run_layout
 from geo_diloco.training.models.pretrained import prepare_model, resolve_manifest
 from geo_diloco.training.models.streaming import is_held
@@ -168,7 +169,8 @@ def _complete_manifest(
             check_resources(resolved, layout, "syncer", config, run_dir.root)
             is_short = mapped_threads(resolved, layout, "syncer", memory_budget(config), run_dir.root) > 0
             in_files = is_short and manifest.model.lora is None
-            runs_model = can_run_model(resolved, layout, config)
+            has_large_base = manifest.model.lora is not None and is_large(resolved, sum(layout.num_elements))
+            runs_model = not has_large_base and can_run_model(resolved, layout, config)
         with parameters_in_files(run_dir.root) if in_files else contextlib.nullcontext():
             manifest, model = prepare_model(
                 manifest, run_dir.assets, partial(log.note, "model", level="warning"), runs_model=runs_model

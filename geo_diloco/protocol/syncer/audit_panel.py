@@ -28,6 +28,9 @@ class AuditPanel:
     def needs(self, blob: BlobRef) -> bool:
         return self.request is not None and any(each.blob == blob for each in self.request.audit.inputs)
 
+    def awaits(self, peer: PeerId) -> bool:
+        return self.request is not None and peer in self._awaited
+
     def open(self, audit: Audit, candidates: Sequence[Member], now: MonoMs) -> dict[PeerId, AuditRequest]:
         """Return the requests to send."""
         self._number += 1

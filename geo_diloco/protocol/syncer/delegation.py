@@ -138,6 +138,8 @@ class Delegation:
         if self._request is None or report.seq != self._request.seq or not member.is_evaluating:
             return
         member.is_evaluating = member.missed_evaluation = False
+        if member.is_accelerated and self._request.commits == 0:
+            member.answers_after_step = member.step
         loss = report.loss
         self._losses[member.peer] = loss if loss is not None and 0 <= loss <= LOSS_MAX else math.inf
 

@@ -80,7 +80,7 @@ from geo_diloco.protocol.syncer.budget import unmerged_tokens
 from geo_diloco.protocol.syncer.cadence import Cadence
 from geo_diloco.protocol.syncer.closing import Closing
 from geo_diloco.protocol.syncer.collectors import Collectors
-from geo_diloco.protocol.syncer.delegation import Delegation
+from geo_diloco.protocol.syncer.delegation import REQUEST_TIMEOUT_MS, Delegation
 from geo_diloco.protocol.syncer.entries import AmendmentQueue, EntryFactory, EntryQueue, TermInfo, no_gate
 from geo_diloco.protocol.syncer.evaluation import EvaluationSchedule
 from geo_diloco.protocol.syncer.fleet import FleetView, learner_views
@@ -268,8 +268,10 @@ class SyncerMachine:
         counts_loading = self._rules.leased_shares or self._rules.policies.waits_for_loading_learners
         if counts_loading and live < self._rules.sync.quorum:
             live += self._membership.num_loading(now)  # another syncer would not speed up their first batch
-        if self.delegation.is_open and live < self._rules.sync.quorum:
-            live += sum(each.is_evaluating and not each.live(now) for each in self._membership.connected())
+        if (self.delegation.is_open or self.delegation.uses_accelerators) and live < self._rules.sync.quorum:
+            live += sum(
+                self._works_for_syncer(each, now) and not each.live(now) for each in self._membership.connected()
+            )
         is_enough = live >= self._rules.sync.quorum or live == self._membership.num_known_learners()
         if not self._serving or self._ledger.finished is not None or is_enough:
             self._cut_off_since = None
@@ -279,6 +281,11 @@ class SyncerMachine:
         return (
             self._membership.num_known_learners() >= self._rules.sync.quorum and now - self._cut_off_since >= timeout_ms
         )
+
+    def _works_for_syncer(self, member: Member, now: MonoMs) -> bool:
+        """Whether the learner may take no steps because it measures, answers or audits."""
+        is_answering = member.answers_after_step == member.step and now - member.last_seen_at < REQUEST_TIMEOUT_MS
+        return member.is_evaluating or is_answering or self.audit_panel.awaits(member.peer)
 
     def broadcast_durable(self, durable: Durable) -> list[Effect]:
         self._durable = durable
@@ -778,7 +785,7 @@ class SyncerMachine:
             return Why.PAUSED() if member.activity == "paused" else Why.LEAVING()
         if member.step_time_us == 0:
             return Why.STARTING()
-        if not (member.live(now) or member.is_evaluating):
+        if not (member.live(now) or self._works_for_syncer(member, now)):
             return Why.SILENT()
         uploading = self._inbox.uploading(peer)
         if member.is_waiting and uploading is None:

@@ -120,6 +120,8 @@ class Member:
     """Whether a closing round waited for the learner in vain. Its backlog is then ignored until it delivers."""
     evaluates: EvaluationOffer = "none"
     is_accelerated: bool = False
+    answers_after_step: int = -1
+    """The step after which the learner has measured the first loss, and so generates the report's first answers."""
     last_audit: int = 0
     """The number of the last `AuditRequest` to this learner."""
     missed_audit: bool = False

@@ -11,13 +11,13 @@ from torch import nn
 
 from geo_diloco.training.evaluation.heldout import evaluation_mode
 
-_PACKED_MASK = re.compile(r"""position_ids=position_ids,?\s*(\w+=\w+,?\s*)*\)|["']position_ids["']: """)
+_PACKED_MASK = re.compile(r"""mask\w*\([^()]*position_ids=position_ids|["']position_ids["']: """)
 
 
 def may_isolate(skeleton: nn.Module) -> bool:
     """Guess from a model without weights: it must build its mask from position ids, and have no recurrent layers."""
     model: Any = getattr(skeleton, "get_base_model", lambda: skeleton)()
-    if getattr(model, "_is_stateful", False) or any(isinstance(each, nn.Conv1d) for each in model.modules()):
+    if is_recurrent(model):
         return False
     for module in model.modules():
         try:
@@ -27,6 +27,10 @@ def may_isolate(skeleton: nn.Module) -> bool:
         if "create_causal_mask" in source:
             return bool(_PACKED_MASK.search(source)) and not getattr(model.config, "alibi", False)
     return False
+
+
+def is_recurrent(model: nn.Module) -> bool:
+    return getattr(model, "_is_stateful", False) or any(isinstance(each, nn.Conv1d) for each in model.modules())
 
 
 def disable_cache(model: nn.Module) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -12,6 +12,7 @@ from geo_diloco.manifest import ChatSpec, DataSpec
 from geo_diloco.training.chat.encoder import ChatEncoder, Skipped
 from geo_diloco.training.chat.packing import TOKEN
 from geo_diloco.training.chat.template import chosen_templates
+from geo_diloco.training.models.initial_folder import GENERATION_CONFIG
 from geo_diloco.training.models.tokenizer_files import load_tokenizer
 from geo_diloco.training.models.vocabulary import untrained_tokens
 
@@ -26,7 +27,7 @@ _TURNS = (
 def untrained_template_tokens(model: Any, spec: DataSpec, folder: Path, *, runs_model: bool = True) -> dict[int, str]:
     """Return the tokens by id. `folder` holds the run's tokenizer. Raises DataError.
 
-    Without `runs_model`, only the embeddings are judged.
+    Without `runs_model`, the model is taken to know the template if it was published to stop where an answer ends.
     """
     tokenizer, chat = load_tokenizer(folder), spec.chat or ChatSpec()
     templates = chosen_templates(chat.template, folder, tokenizer)
@@ -34,11 +35,22 @@ def untrained_template_tokens(model: Any, spec: DataSpec, folder: Path, *, runs_
     conversation = json.dumps({"messages": [{"role": role, "content": text} for role, text in _TURNS]}).encode()
     with closing(ChatEncoder(tokenizer, templates, replace(spec, chat=chat), vocabulary=config.vocab_size)) as encoder:
         examples = list(encoder.examples([conversation], 1024, Skipped()))
-        end = encoder.end_of_turn if runs_model else None
+        end = encoder.end_of_turn
     example = (examples[0] & TOKEN).tolist() if examples else []
     added = tokenizer.added_tokens_decoder
     markers = {index for index, token in added.items() if token.content.strip() and index < config.vocab_size}
     special = {each for each in markers if each in example[1:] or added[each].content in templates["default"]}
     limit = getattr(config, "max_position_embeddings", None)
-    found = untrained_tokens(model, example[:limit], sorted(special), end) if special else set()
+    is_own_end = chat.template is None or end == tokenizer.eos_token_id
+    seems_known = end not in special or (is_own_end and end in _stop_tokens(config, folder.parent))
+    found = special
+    if special and (runs_model or seems_known):
+        found = untrained_tokens(model, example[:limit], sorted(special), end if runs_model else None)
     return {each: added[each].content for each in sorted(found)}
+
+
+def _stop_tokens(config: Any, assets: Path) -> list[object]:
+    stops = getattr(config, "eos_token_id", None)
+    with suppress(OSError, ValueError, KeyError, TypeError):
+        stops = json.loads((assets / GENERATION_CONFIG).read_bytes())["eos_token_id"]
+    return stops if isinstance(stops, list) else [stops]

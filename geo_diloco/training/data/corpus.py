@@ -14,7 +14,7 @@ from torch import nn
 from geo_diloco.errors import DataError, ModelError
 from geo_diloco.manifest import CHAT_REVISION, ChatSpec, DataSpec, RunManifest
 from geo_diloco.training.chat.encoder import ChatEncoder
-from geo_diloco.training.chat.isolation import isolates, may_isolate
+from geo_diloco.training.chat.isolation import is_recurrent, isolates, may_isolate
 from geo_diloco.training.chat.template import install_template, read_templates
 from geo_diloco.training.data.index import FileList
 from geo_diloco.training.data.sources import Corpus, DataFile, Location, discover, is_remote
@@ -92,6 +92,8 @@ def prepare_chat(manifest: RunManifest, assets: Path, note: Note, model: nn.Modu
         packing = isolates(model)
     elif packing is None:
         packing = manifest.model.factory is None and may_isolate(shared_skeleton(manifest.model))
+    elif packing and manifest.model.factory is None:
+        packing = not is_recurrent(shared_skeleton(manifest.model))
     if chat.packing and not packing:
         raise ModelError("this model lets packed examples attend to each other; set data.chat.packing = false")
     if chat.packing is None and not packing:

@@ -5,9 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
+from typing import Any
 
 from torch import nn
 
+from geo_diloco.training.checkpoint.contents import is_dtensor
 from geo_diloco.training.distributed.calls import RankCalls
 from geo_diloco.training.state.fsdp import fsdp_modules
 
@@ -17,7 +19,7 @@ class SoloPasses:
 
     def __init__(self, model: nn.Module, calls: RankCalls) -> None:
         self._calls = calls
-        self._sharded = list(fsdp_modules(model))
+        self._sharded: list[Any] = fsdp_modules(model)
         calls.operations["gather_module"] = self._gather
 
     @contextmanager
@@ -27,13 +29,19 @@ class SoloPasses:
             for index, module in enumerate(self._sharded):
                 stack.enter_context(module.register_forward_pre_hook(partial(self._order, index), prepend=True))
             if self._sharded:
-                self._order(0)  # peft's `generate` does not call the root
+                root = self._sharded[0]
+                stack.enter_context(root.get_input_embeddings().register_forward_pre_hook(self._order_root))
                 # The next backward pass would otherwise prefetch the modules of these passes, on this rank only.
-                stack.callback(self._sharded[0].reset_iter_state)
+                stack.callback(root.reset_iter_state)
             yield
 
     def _order(self, index: int, *_: object) -> None:
         self._calls.order("gather_module", index)
+
+    def _order_root(self, embeddings: nn.Module, *_: object) -> None:
+        """peft's `generate` does not call the root, which holds the embeddings."""
+        if any(map(is_dtensor, embeddings.parameters())):
+            self._order(0)
 
     def _gather(self, index: int) -> None:
         module = self._sharded[index]

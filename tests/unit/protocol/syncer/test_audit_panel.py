@@ -6,6 +6,7 @@ import pytest
 
 from geo_diloco.protocol.events import EvaluationTimed
 from geo_diloco.protocol.messages import Audit, Audited, AuditReport, AuditRequest, Hello, Progress
+from geo_diloco.protocol.reasons import Why
 from geo_diloco.protocol.syncer.audit_panel import PATIENCE_MS_MIN
 from tests.support.protocol.screened import ODD, PEERS, Rounds, Work
 from tests.support.protocol.single import Syncing, only, said
@@ -80,3 +81,11 @@ def test_the_deltas_are_kept_until_a_silent_auditor_is_given_up():
     assert rounds.syncing.core.is_audited(audit.inputs[0].blob)
     rounds.syncing.pass_time(PATIENCE_MS_MIN)
     assert not rounds.syncing.core.is_audited(audit.inputs[0].blob)
+
+
+def test_an_auditor_does_not_count_as_silent():
+    rounds = GpuRounds(2, verdict=None)
+    rounds.play(QUIET, QUIET)
+    rounds.syncing.pass_time(PATIENCE_MS_MIN - 1000)
+    auditor, other = rounds.syncing.core.status(rounds.syncing.now).learners
+    assert (auditor.doing, other.doing) == (Why.TRAINING(), Why.SILENT())
