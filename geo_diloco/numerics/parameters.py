@@ -29,10 +29,19 @@ def plain_name(name: str) -> str:
 def plain_modules(model: nn.Module, prefix: str = "") -> Iterator[tuple[str, nn.Module]]:
     """Yield every module except wrappers. A shared module appears under each of its names."""
     model = unwrap(model)
+    named = list(nn.Module.named_modules(model, remove_duplicate=False))  # named_children() skips repeated ones
     yield prefix, model
-    for name, child in nn.Module.named_modules(model, remove_duplicate=False):  # named_children() skips repeated ones
+    if all(_is_plain(*each) for each in named):  # then one walk is enough
+        yield from ((f"{prefix}.{name}" if prefix else name, each) for name, each in named[1:])
+        return
+    for name, child in named:
         if name and "." not in name:
             yield from plain_modules(child, f"{prefix}.{name}" if prefix else name)
+
+
+def _is_plain(name: str, module: nn.Module) -> bool:
+    shows_wrapper = name.endswith((COMPILED, CHECKPOINTED)) or isinstance(module, nn.parallel.DistributedDataParallel)
+    return not shows_wrapper and type(module).named_modules is nn.Module.named_modules
 
 
 def plain_parameters(model: nn.Module) -> dict[str, nn.Parameter]:

@@ -69,8 +69,8 @@ def bounded_skeleton(spec: ModelSpec, memory_bytes: int, *, compact: bool = Fals
             if spec.lora is not None:
                 import_libraries()
         in_files = compact and spec.lora is not None
-        with _TensorBudget(memory_bytes, counts_meta=not in_files) as budget, _python_budget():
-            model = build_skeleton(spec)
+        with _TensorBudget(memory_bytes, counts_meta=not in_files) as budget:
+            model = build_skeleton(spec, guard=_python_budget)
         base = [each for each in model.parameters() if in_files and not each.requires_grad]
         saving = sum(_size(each) for each in base if each.numel() >= LARGE_TENSOR)
         budget.require(sum(_size(tensor) for tensor in (*model.parameters(), *model.buffers())) - saving)

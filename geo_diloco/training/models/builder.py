@@ -156,11 +156,16 @@ def _retype_base(model: nn.Module, dtype: torch.dtype) -> None:
             parameter.data = torch.empty(parameter.shape, dtype=dtype)  # takes no memory until it is written
 
 
-def build_skeleton(spec: ModelSpec, *, allocate: bool = False) -> nn.Module:
+def build_skeleton(
+    spec: ModelSpec,
+    *,
+    allocate: bool = False,
+    guard: Callable[[], contextlib.AbstractContextManager[None]] = contextlib.nullcontext,
+) -> nn.Module:
     """Build the model without initialising large weights. A factory's model is always built in full.
 
     Without `allocate`, parameters have their shapes but take no memory, and the model can't be run. Even with it, a
-    LoRA run's base takes none until it is loaded.
+    LoRA run's base takes none until it is loaded. `guard` surrounds the code of the config's classes.
     """
     if spec.factory is not None:
         return _build_initialized(spec, with_weights=False)
@@ -169,8 +174,9 @@ def build_skeleton(spec: ModelSpec, *, allocate: bool = False) -> nn.Module:
     if spec.config is None:
         raise ModelError("the run's manifest has neither model.config nor model.factory; found the run again")
     if allocate and spec.lora is not None:
-        return _around_empty_base(spec)
-    with _seeded(spec.seed):
+        with guard():
+            return _around_empty_base(spec)
+    with _seeded(spec.seed), guard():
         model = _from_config(spec, _SkipRandomFill() if allocate else torch.device("meta"))
     with contextlib.nullcontext() if allocate else torch.device("meta"):
         model = _with_adapters(model, spec)

@@ -36,7 +36,9 @@ def prefetching(name: str | None, revision: str | None) -> Iterator[Callable[[],
         return
     command = [sys.executable, "-P", "-m", __name__, name, revision or ""]
     nowhere = subprocess.DEVNULL
-    child = start_detached(command, stdin=subprocess.PIPE, stdout=sys.__stderr__, stderr=nowhere, bufsize=0)
+    child = start_detached(
+        command, stdin=subprocess.PIPE, stdout=sys.__stderr__, stderr=nowhere, bufsize=0, writes_to_terminal=True
+    )
     orders = child.stdin
     assert orders is not None
 
