@@ -6,6 +6,7 @@
 - A tiny base can be streamed, although any machine has room for it.
 - A tiny model's small steps can count as efficient, as those of a real model are.
 - The machines of a group have different host names, so each may have a seat among the electors.
+- `finetune`, a group's owner, and their learners and standbys find no hivemind, as on Windows.
 - SIGHUP reaches the command, even if the tests run under nohup.
 """
 
@@ -97,6 +98,15 @@ def name_machine():
     socket.gethostname = lambda: Path(os.environ["XDG_STATE_HOME"]).name
 
 
+def hide_hivemind():
+    """A fork has imported it already. Releases need it."""
+    import geo_diloco
+
+    if Path(geo_diloco.__file__).parents[1].samefile(Path(__file__).parents[2]):
+        imported = [name for name in sys.modules if name.startswith("hivemind.")]
+        sys.modules.update(dict.fromkeys(["hivemind", *imported]))
+
+
 def _use_recording_learners():
     from geo_diloco.groups import process
 
@@ -124,6 +134,8 @@ def main():
     if GROUP_VARIABLE in os.environ:
         name_machine()
         _use_recording_learners()
+    if sys.argv[1] in ("finetune", "group") or "--group" in sys.argv:
+        hide_hivemind()
     if sys.argv[1] in ("bootstrap", "relay"):
         _separate_sites()
     if STREAMS_VARIABLE in os.environ:

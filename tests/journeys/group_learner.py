@@ -5,10 +5,11 @@ import sys
 from pathlib import Path
 
 from geo_diloco.groups.learner import main
-from tests.journeys.command import GPU_VARIABLE, STEPS_VARIABLE, limit_training, name_machine
+from tests.journeys.command import GPU_VARIABLE, STEPS_VARIABLE, hide_hivemind, limit_training, name_machine
 
 if __name__ == "__main__":
     name_machine()
+    hide_hivemind()
     if "RANK" in os.environ:
         from geo_diloco.node.api import ranks
 
