@@ -17,7 +17,7 @@ import typer
 
 from geo_diloco import __version__, system
 from geo_diloco.cli.help import SectionedCommand, SectionedGroup
-from geo_diloco.errors import GeoDilocoError, UserError
+from geo_diloco.errors import GeoDilocoError, UserError, error_text
 
 _COMMANDS = {
     "demo": "demo.command:demo",
@@ -135,7 +135,7 @@ def _about(
 ) -> None:
     """Train one model on machines that are far apart.
 
-    `finetune` trains a model on this machine, or with `--group` on all that have joined a group from `group create`.
+    `finetune` trains a model on this machine, and `finetune --group` on all members of a group from `group create`.
     `init`, `start` and `join` set up any other kind of run, and `demo` shows one.
     """
 
@@ -170,8 +170,7 @@ def main() -> None:
 
 def _exit_with(failure: GeoDilocoError) -> NoReturn:
     with contextlib.suppress(OSError):
-        message = " ".join(str(failure).removesuffix(failure.commands).split()) + failure.commands
-        print(f"error {failure.code}: {message}" if failure.exit_status else message, file=sys.stderr)
+        print(error_text(failure), file=sys.stderr)
     raise SystemExit(failure.exit_status) from None
 
 
