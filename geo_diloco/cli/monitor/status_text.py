@@ -33,6 +33,7 @@ def status_lines(status: RunStatus, *, verbose: bool = True) -> list[str]:
     from geo_diloco.cli.wrapping import wrapped
     from geo_diloco.common.observability import printable
     from geo_diloco.monitoring.health import assess
+    from geo_diloco.monitoring.outlook import setback_lines
     from geo_diloco.monitoring.report import report_lines, report_of
 
     try:
@@ -41,7 +42,7 @@ def status_lines(status: RunStatus, *, verbose: bool = True) -> list[str]:
         raise RemoteProtocolError(f"the response is not a run's status: {exc}") from exc
     report = report_of(status)
     judgement = [] if report is None else ["", *(wrapped(printable(line)) for line in report_lines(report))]
-    return [title, *verdict_lines(assess(status)), "", *details, *judgement]
+    return [title, *verdict_lines(assess(status)), *setback_lines(status.setbacks), "", *details, *judgement]
 
 
 def verdict_lines(health: Health) -> list[str]:

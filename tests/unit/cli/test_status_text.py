@@ -46,6 +46,14 @@ def test_status_says_when_an_old_loss_was_measured(changes, age):
     assert f"held-out loss 2.1000 nats per token at entry 7{age} (first 5.6000)" in status_text(STATUS | changes)
 
 
+@pytest.mark.parametrize("verbose", [False, True])
+def test_status_names_outages_and_missing_work(verbose):
+    setbacks = {"outage_s": 40.0, "missing_share": 0.073, "missing_learners": 1}
+    text = status_text(STATUS | {"finished": True, "setbacks": setbacks}, verbose=verbose)
+    assert "out of touch for 40 s" in text
+    assert "The model lacks 7.3% of the training, which 1 learner did not deliver." in text
+
+
 def test_status_prints_no_control_character_that_a_peer_sent() -> None:
     hostile = election(electors=[seat("a\x1b", address="\x1b", here=False)] * 3, append="\x1b", roster=["\x1b"] * 3)
     assert "\x1b" not in status_text(SERVED | {"election": hostile, "finish_reason": "\x1b", "from_folder": "\x1b"})
