@@ -35,7 +35,7 @@ from geo_diloco.runtime.transfer.fetch import Source, fetch_blob
 from geo_diloco.runtime.transfer.throttle import Shaper
 from geo_diloco.runtime.transfer.upload import upload_blob
 from geo_diloco.runtime.wire.identity import Identity
-from geo_diloco.runtime.wire.samples import ExactScore, SampledAnswers
+from geo_diloco.runtime.wire.samples import Sample
 from geo_diloco.runtime.wire.signed import Order, Signed, open_snapshot
 from geo_diloco.runtime.wire.urls import public_url, url_from_address, url_from_host
 
@@ -101,7 +101,7 @@ class BlobPeer:
     def description(self, offered: Description, author: PeerId | None) -> Description:
         return {}
 
-    def sampled(self, answers: SampledAnswers | ExactScore, author: PeerId | None) -> None:
+    def sampled(self, answers: Sample, author: PeerId | None) -> None:
         """The benchmark asks for none."""
 
     def contacts(self) -> Contacts:
