@@ -15,6 +15,7 @@ from __future__ import annotations
 from importlib import import_module
 from typing import TYPE_CHECKING
 
+from geo_diloco.common.uncaught import extend_excepthook as _extend_excepthook
 from geo_diloco.version import __version__ as __version__
 
 if TYPE_CHECKING:
@@ -65,3 +66,6 @@ def __getattr__(name: str) -> object:
 
 def __dir__() -> list[str]:
     return sorted({*globals(), *__all__})
+
+
+_extend_excepthook()
