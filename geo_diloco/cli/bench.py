@@ -165,7 +165,7 @@ def transfer(
     ] = "",
     cap: Annotated[
         str | None,
-        typer.Option(help="Limit what is sent to this rate, as --max-up does. [default: no limit]", metavar="RATE"),
+        typer.Option(help="Limit the sender, as `join --max-up` does. [default: no limit]", metavar="RATE"),
     ] = None,
     size_mb: Annotated[int, typer.Option(min=1, max=10_000, help="Size of the blob, in million bytes.")] = 100,
     cuts: Annotated[int, typer.Option(min=0, max=100, help="Disconnects during the second transfer.")] = 3,

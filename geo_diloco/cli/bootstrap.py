@@ -53,14 +53,14 @@ def bootstrap(
         ),
     ] = None,
     relay: Annotated[
-        bool, typer.Option("--relay", help="Relay connections to founders and standbys that have no open port.")
+        bool, typer.Option("--relay", help="Also be a relay. Prefer the command `relay`, unless you need a flag here.")
     ] = False,
     max_up: Annotated[
         str | None,
         typer.Option(help=f"Limit on relayed traffic, which runs share evenly, or none. [default: {RELAY_RATE}]"),
     ] = None,
 ) -> None:
-    """Host a bootstrap: a stable address through which the peers of any run find, or with --relay reach, each other."""
+    """Host a bootstrap: a stable address through which the peers of any run find each other."""
     require_dht("a bootstrap")
     from geo_diloco.config import is_loopback, load_peer_config, split_announce, state_root
 

@@ -35,7 +35,7 @@ def pause(run: Run = None, wait: Wait = WAIT_S, as_json: AsJson = False) -> None
 def resume(run: Run = None, wait: Wait = WAIT_S, as_json: AsJson = False) -> None:
     """Continue training after `pause`.
 
-    The learner's --hours, --when-idle and --pause-on-battery still apply.
+    The pauses of `join --hours`, `join --when-idle` and `join --pause-on-battery` still apply.
     """
     _send("resume", run, wait, as_json)
 
@@ -43,7 +43,8 @@ def resume(run: Run = None, wait: Wait = WAIT_S, as_json: AsJson = False) -> Non
 def leave(run: Run = None, wait: Wait = WAIT_S, as_json: AsJson = False) -> None:
     """Make a peer save its work and exit.
 
-    A learner hands in its unmerged work first. A syncer hands over to a standby if there is one.
+    A learner hands in its unmerged work first. A syncer hands over to a standby if there is one. To take this machine
+    out of a group, use `group leave`.
     """
     _send("leave", run, wait, as_json)
 

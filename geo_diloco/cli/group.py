@@ -39,7 +39,7 @@ def create(
         str | None, typer.Option(metavar="ADDRESS", help="Meet at the relay that `geo-diloco relay` printed.")
     ] = None,
     port_mapping: Annotated[
-        bool, typer.Option("--port-mapping", help="Ask the router to forward two ports while you fine-tune (UPnP).")
+        bool, typer.Option("--port-mapping", help="Ask the router to forward --port and the next one (UPnP).")
     ] = False,
     announce: Annotated[
         str | None, typer.Option(metavar="HOST", help="The name or address at which members reach this machine.")
@@ -157,7 +157,7 @@ def remove(
 @app.command()
 def leave(
     name: Annotated[
-        str | None, typer.Argument(help="The group's name, or the member's --run-dir. [default: the only one]")
+        str | None, typer.Argument(help="The group's name, or the folder of `join --run-dir`. [default: the only one]")
     ] = None,
 ) -> None:
     """Take this machine out of a group for good.

@@ -122,7 +122,8 @@ def remove(
 ) -> None:
     """Delete all of a stopped run's folders on this machine.
 
-    It asks first if that would delete the owner's key, or a model that was not exported.
+    It asks first if that would delete the owner's key, or a model that was not exported. To remove a member from a
+    group, use `group remove`.
     """
     from geo_diloco.common.observability import printable, size_text
     from geo_diloco.node.folder.rundir import RunDir, read_manifest
