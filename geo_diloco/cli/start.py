@@ -243,7 +243,7 @@ def _warn_if_name_in_use(manifest: Path) -> None:
 
 
 def restore(
-    url: Annotated[str, typer.Argument(help="The location that the run had as --backup.")],
+    url: Annotated[str, typer.Argument(help="The location that was given to `start --backup`.")],
     key: Annotated[Path, typer.Option(help="The owner's key.pem.")],
     run_dir: Annotated[Path | None, options.option("run_dir")] = None,
     force: Annotated[bool, typer.Option("--force", help="Restore even if a peer of the run still answers.")] = False,
