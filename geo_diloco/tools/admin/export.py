@@ -294,6 +294,8 @@ def _report_caveats(weights: StoredWeights, facts: dict[str, Any], log: EventLog
     if learners := facts.get("heldout_measured_by"):
         names = ", ".join(peer[:8] for peer in learners)
         log.note("evaluation", f"held-out loss {facts['heldout_loss']:.4f}, as learners reported it ({names})")
+    for line in facts.get("setbacks", ()):
+        log.note("setbacks", line)
     if facts.get("weights_unchanged"):
         text = "the learners' last work changed no weight"
         if len(weights.unmerged) == len(weights.digests):

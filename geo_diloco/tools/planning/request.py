@@ -35,7 +35,7 @@ class RunRequest:
         default=None,
         metadata=_help("Learners' device, which sets the tokens per step. Any GPU is cuda. [default: ask]"),
     )
-    text_field: str | None = field(default=None, metadata=_help("Column or key of the data that holds the text."))
+    text_field: str | None = field(default=None, metadata=_help("Column that holds the text. Prefer --text."))
     encoding: str | None = field(default=None, metadata=_help("Encoding of the data, if it is not Unicode."))
     token_dtype: Literal["uint16", "uint32"] | None = field(
         default=None, metadata=_help("Element type of token files without a header.")
@@ -63,8 +63,8 @@ class RunRequest:
     learning_rate: float | None = field(default=None, metadata=_help("Peak learning rate. [default: from the model]"))
     sequence_length: int | None = field(default=None, metadata=_help("Tokens per sequence. [default: from the data]"))
     messages_field: str | None = field(default=None, metadata=_help("Column that holds a list of messages."))
-    prompt_field: str | None = field(default=None, metadata=_help("Column that holds the prompt."))
-    answer_field: str | None = field(default=None, metadata=_help("Column that holds the answer."))
+    prompt_field: str | None = field(default=None, metadata=_help("Column that holds the prompt. Prefer --prompt."))
+    answer_field: str | None = field(default=None, metadata=_help("Column that holds the answer. Prefer --answer."))
     chat_template: str | None = field(default=None, metadata=_help("plain, chatml or a file. [default: the model's]"))
     train_on: Literal["assistant", "all"] | None = field(
         default=None, metadata=_help("Loss mask. [default: assistant]")
