@@ -130,3 +130,29 @@ def test_the_short_help_fits_a_screen_and_names_the_complete_one(command):
     assert max(map(len, short)) <= 80
     assert f"{command} --help` lists all" in short[-1]
     assert len(shown("--help")) > len(short)
+
+
+def commands_in(command, path=""):
+    yield path, command
+    for name in command.list_commands(None) if hasattr(command, "list_commands") else ():
+        yield from commands_in(command.get_command(None, name), f"{path} {name}".strip())
+
+
+def flags_named(text, path, paths):
+    """Yield each flag in the help of the command `path`, with its command. In backticks, another may come first."""
+    for number, part in enumerate(" ".join(text.split()).split("`")):
+        words = part.removeprefix("geo-diloco ")
+        quoted = [each for each in paths if number % 2 and words.startswith(f"{each} ")]
+        for flag in re.findall(r"--[a-z][\w-]*", part):
+            yield max(quoted, key=len, default=path), flag
+
+
+def test_help_names_only_flags_that_their_command_has():
+    commands = dict(commands_in(typer.main.get_command(cli.app)))
+    wrong = []
+    for path, command in commands.items():
+        texts = [command.help, EXAMPLES.get(path), *(each.help for each in command.params if not each.hidden)]
+        for owner, flag in flags_named(" ".join(filter(None, texts)), path, commands):
+            if not any(flag in each.opts + each.secondary_opts for each in commands[owner].params):
+                wrong.append(f"{path}: {flag}")
+    assert not wrong

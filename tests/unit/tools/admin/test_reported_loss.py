@@ -6,6 +6,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from geo_diloco.cli.group_run import result_lines
 from geo_diloco.monitoring.outlook import loss_trend
 from geo_diloco.node import export, list_snapshots, rollback
 from geo_diloco.node.folder.finished import ended_status
@@ -81,6 +82,16 @@ def test_the_card_does_not_count_discarded_tokens(root):
     assert "| Trained on | 1,297 tokens |" in found["card"]
     assert "unmerged_fragments" not in found
     assert "| Trained on | At most 2,256 tokens;" in facts(root / "founder")["card"]  # its chain begins later
+
+
+def test_missing_work_is_named_by_the_export_its_card_and_a_fine_tunes_last_lines(root, capsys):
+    folder = RunDir(root / "founder")
+    setbacks = {"setbacks": {"missing_share": 0.073, "missing_learners": 1}}
+    folder.summary.write_text(json.dumps(json.loads(folder.summary.read_text()) | setbacks))
+    sentence = "The model lacks 7.3% of the training"
+    assert sentence in facts(folder.root)["card"]
+    assert sentence in capsys.readouterr().err
+    assert sentence in " ".join(result_lines(ended_status(read_manifest(folder).run_id(), [folder])))
 
 
 def test_the_initial_weights_are_not_called_trained(root, capsys):
