@@ -127,7 +127,8 @@ class ServedRun:
                     show(self._follow(founder, status))
                     self._is_trained = is_trained(status)
                     if self._is_trained:
-                        on_trained(self.folder, status.commits or 0)
+                        with founder._without_measuring():
+                            on_trained(self.folder, status.commits or 0)
                     if self._choices.detaches and self._hand_over(founder):
                         return None
                     founder.wait_finished(POLL_S if self._may_begin else GATHER_POLL_S)

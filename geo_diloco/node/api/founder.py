@@ -132,6 +132,11 @@ class ListeningPeer:
             self._thread.stop()
             self._release_folder()
 
+    def _without_measuring(self) -> AbstractContextManager[object]:
+        """Return a context in which a measurement leaves the processor to the caller."""
+        assert self._launcher is not None
+        return self._launcher.evaluation_pause
+
     def _serve_metrics(self, config: PeerConfig, run: str, log: EventLog) -> None:
         self.metrics_url = serve_metrics(self._thread, config.metrics, run, lambda: self._launcher, log)
 

@@ -73,6 +73,7 @@ class EvaluationHandler:
         """`heldout` reads the given number of held-out sequences. It blocks, and may raise DataError."""
         self._ctx = ctx
         self._model = EvaluationModel(ctx, heldout)
+        self.pause = self._model.pause
         self._audits = AuditHandler(ctx, self._model)
         self._archive = ArchiveHandler(ctx, self._model)
         self._idle = asyncio.Event()

@@ -8,6 +8,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
 from typing import TypeVar
 
 import torch
@@ -64,6 +65,8 @@ class EvaluationModel:
         self.lock = asyncio.Lock()
         self.interrupt = threading.Event()
         self.interrupt_audit = threading.Event()
+        self.pause = threading.Lock()
+        """While another thread holds this, a large model's forward passes wait."""
         self.deadline = math.inf
         """Forward passes are abandoned once the monotonic clock has passed this."""
         self.is_large = False
@@ -136,7 +139,8 @@ class EvaluationModel:
     def _check_pass(self, *_: object) -> None:
         if self.is_left_to_learners:
             raise ForwardInterrupted
-        self.check_interrupt()
+        with self.pause if self.is_large else nullcontext():
+            self.check_interrupt()
 
     def check_interrupt(self, *_: object) -> None:
         if self.interrupt.is_set() or self.interrupt_audit.is_set() or time.monotonic() > self.deadline:

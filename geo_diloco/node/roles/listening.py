@@ -84,6 +84,7 @@ class ListeningLauncher:
         self._endpoints = Endpoints(ctx, self._transfers, self._book)
         self._data = PeerData(ctx.manifest, ctx.run_dir, ctx.config, ctx.log, ctx.assets.blobs.get)
         self._evaluation = EvaluationHandler(ctx, self._data.heldout, self._endpoints.evaluation)
+        self.evaluation_pause = self._evaluation.pause
 
     def status(self) -> dict[str, Any]:
         """Return the body of `GET /v1/status`."""
