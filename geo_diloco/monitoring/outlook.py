@@ -74,7 +74,7 @@ def sequences_amended_at(status: RunStatus) -> int:
 def exact_scores(status: RunStatus) -> list[ExactScore]:
     """Return the scores on the current held-out rows, without those of weights that a rollback has discarded."""
     scores = status.samples.scores if status.samples else []
-    since = min((commits for seq, commits, _, _ in status.curve if seq >= status.rollback), default=math.inf)
+    since = min((row.commits for row in status.curve if row.seq >= status.rollback), default=math.inf)
     current = [each for each in scores if not status.rollback or each.commit == 0 or each.commit >= since]
     return [each for each in current if each.rows == current[-1].rows]
 
@@ -104,8 +104,8 @@ def loss_trend(status: RunStatus) -> Trend:
         return _metric_trend(status, status.reported or ReportedInfo())
     if status.loss_warning:
         return Trend("rising", f"{(status.loss_problem or status.loss_warning)[:200].capitalize()}.")
-    rows = [(seq, commits, loss) for seq, commits, _, loss in status.curve]
-    rows = rows or [(seq, seq, loss) for seq, loss, _ in status.heldout]
+    rows = [(row.seq, row.commits, row.loss) for row in status.curve]
+    rows = rows or [(row.seq, row.seq, row.loss) for row in status.heldout]
     since = max(status.rollback, sequences_amended_at(status))
     # A new syncer evaluates the same weights again, which says nothing about the trend.
     losses = [*{commits: loss for seq, commits, loss in rows if seq >= since and math.isfinite(loss)}.values()]
@@ -135,7 +135,7 @@ def _metric_trend(status: RunStatus, reported: ReportedInfo) -> Trend:
     name = printable(reported.selected[:NAME_CHARACTERS_MAX])
     if not name:
         return Trend("unknown", "No metric judges this run; `init --maximize` or `--minimize` selects one.")
-    values = [value for seq, _, _, value in reported.curve if seq >= status.rollback and math.isfinite(value)]
+    values = [row.loss for row in reported.curve if row.seq >= status.rollback and math.isfinite(row.loss)]
     if not reported.curve and reported.selected in reported.latest:
         values = [reported.latest[reported.selected]]
     if not values:

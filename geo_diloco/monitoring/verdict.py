@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from itertools import accumulate
 from statistics import median
-from typing import Literal, NamedTuple
+from typing import Literal
 
 from geo_diloco.common.general_prompts import answered_rightly
 from geo_diloco.common.scoring import share_interval
@@ -38,13 +38,6 @@ EXACT_TELLING = 0.2
 """Below this share, exact answers may be rare only because a prompt has many good ones."""
 EXACT_SLACK = 0.03
 """A share this far below its highest has not fallen."""
-
-
-class _Measurement(NamedTuple):
-    seq: int
-    commits: int
-    tokens: int
-    loss: float
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -172,7 +165,7 @@ def _lacks_answers(result: FineTuneResult) -> bool:
 def _losses(status: RunStatus) -> LossCourse | None:
     if not status.curve:
         return None
-    first, *later = map(_Measurement._make, status.curve)
+    first, *later = status.curve
     rows = [row for row in later if row.seq >= status.rollback]
     has_first = first.commits == 0 and first.seq >= sequences_amended_at(status)
     if not (has_first and rows and rows[-1].commits == status.commits):

@@ -113,7 +113,7 @@ def _loss_lines(status: RunStatus, *, verbose: bool = False) -> list[str]:
     lines = []
     if status.heldout:
         seq, loss, _ = status.heldout[-1]
-        first = "" if status.commits is None else f" (first {status.heldout[0][1]:.4f})"
+        first = "" if status.commits is None else f" (first {status.heldout[0].loss:.4f})"
         unit = " nats per token" * status.is_language_model
         lines.append(f"held-out loss {loss:.4f}{unit}{f' at entry {seq}' * verbose}{_loss_age(status)}{first}")
         if names := [plain_text(peer[:8]) for peer in status.heldout_measured_by[:8]]:
@@ -132,7 +132,7 @@ def _loss_age(status: RunStatus) -> str:
     """Say when the newest held-out loss was measured, if the model has changed much since."""
     if status.current_loss is None:
         return ", measured before the rollback"
-    if status.curve and (tokens := status.curve[-1][2]) < RECENT_SHARE * status.tokens_total:
+    if status.curve and (tokens := status.curve[-1].tokens) < RECENT_SHARE * status.tokens_total:
         return f", measured at {tokens:,} of {status.tokens_total:,} tokens"
     return ""
 

@@ -51,7 +51,7 @@ async def _follow(run: str, logdir: Path, contacts: list[str]) -> None:
                 continue
             log.write(status)
             # The syncer measures the last held-out loss after the run ends.
-            has_last_loss = not status.curve or status.curve[-1][2] >= status.tokens_total
+            has_last_loss = not status.curve or status.curve[-1].tokens >= status.tokens_total
             if status.finished and (has_last_loss or status.from_folder or seen.age_s > 3 * INTERVAL_S):
                 break
     say("the run is finished")

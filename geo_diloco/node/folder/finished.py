@@ -27,6 +27,7 @@ from geo_diloco.protocol.metrics import signed
 from geo_diloco.runtime.storage.chain import read_base, read_log, winning_chain
 from geo_diloco.runtime.storage.disk import atomic_write
 from geo_diloco.runtime.wire.status import (
+    LossRow,
     RunStatus,
     TimedRoundInfo,
     epoch_of,
@@ -125,7 +126,7 @@ def _folder_status(run: RunId, folder: RunDir) -> RunStatus | None:
         seq=finished.header.seq,
         finished=True,
         finish_reason=text_of(finished.reason),
-        heldout=[(seq, loss, 0.0) for seq, loss in heldout],
+        heldout=[LossRow(seq, loss, 0.0) for seq, loss in heldout],
         heldout_measured_by=newest_evaluators(folder, heldout),
         curve=loss_curve(heldout, ledger.totals) if whole or ledger.totals else [],
         rollback=next((each.rollback for _, each in reversed(chain) if isinstance(each, Commit)), 0),

@@ -46,7 +46,7 @@ from geo_diloco.protocol.metrics import signed
 from geo_diloco.protocol.status import PeerStatus
 from geo_diloco.runtime.driver import Interpreter
 from geo_diloco.runtime.storage.snapshots import snapshot_loaded_event, snapshots_in
-from geo_diloco.runtime.wire.status import RunStatus, schedule_info, with_code, with_reported
+from geo_diloco.runtime.wire.status import LossRow, RunStatus, schedule_info, with_code, with_reported
 from geo_diloco.tape import from_json, tokens_lost_after
 from geo_diloco.training.checkpoint.store import LearnerCheckpoint, load_learner, remove_checkpoint_drafts
 from geo_diloco.training.lifecycle.control import TrainingControl, WorkDone
@@ -308,7 +308,7 @@ class OutboundNode(Node):
             rounds_joined=self.progress.num_rounds,
             versions=list(status.versions),
             uplink=text_of(status.uplink),
-            heldout=[(seq, loss, 0.0) for seq, loss in status.heldout[-1:]],
+            heldout=[LossRow(seq, loss, 0.0) for seq, loss in status.heldout[-1:]],
             heldout_measured_by=newest_evaluators(self.ctx.run_dir, status.heldout),
             rollback=completed_rollback(self.core.ledger.heads),
             activity=self.meter.activity(self.driver.now() / 1000),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
+from typing import NamedTuple
 
 from geo_diloco.protocol.events import Totals
 from geo_diloco.protocol.messages import Commit
@@ -13,8 +14,17 @@ CURVE_ROWS_MAX = 512
 TIMELINE_ROUNDS = 64
 
 
-def loss_curve(heldout: Sequence[tuple[int, float]], totals: Sequence[Totals]) -> list[tuple[int, int, int, float]]:
-    """Return rows of (seq, commits, tokens, loss), spread evenly from the first evaluation to the last.
+class CurveRow(NamedTuple):
+    """A held-out loss, and the commits and merged tokens of the model that had it."""
+
+    seq: int
+    commits: int
+    tokens: int
+    loss: float
+
+
+def loss_curve(heldout: Sequence[tuple[int, float]], totals: Sequence[Totals]) -> list[CurveRow]:
+    """Return rows that are spread evenly from the first evaluation to the last.
 
     Commits and tokens are interpolated between the rows of `totals`. If `totals` does not reach back to the start of
     the run, the evaluations before its first row are omitted.
@@ -31,9 +41,9 @@ def loss_curve(heldout: Sequence[tuple[int, float]], totals: Sequence[Totals]) -
             gap = after.commits - before.commits
             skipped = gap * (seq - before.seq) // max(1, after.seq - before.seq)
             tokens = before.tokens + (after.tokens - before.tokens) * skipped // max(1, gap)
-            curve.append((seq, before.commits + skipped, tokens, loss))
+            curve.append(CurveRow(seq, before.commits + skipped, tokens, loss))
         elif not totals or totals[0].commits <= 1:
-            curve.append((seq, 0, 0, loss))
+            curve.append(CurveRow(seq, 0, 0, loss))
     return curve
 
 

@@ -12,9 +12,9 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import asdict, replace
-from typing import Annotated, Any
+from typing import Annotated, Any, NamedTuple
 
-from pydantic import BaseModel, ConfigDict, Field, PlainSerializer, Strict, ValidationError
+from pydantic import BaseModel, ConfigDict, Field, PlainSerializer, Strict, ValidateAs, ValidationError
 
 from geo_diloco.common.observability import Counters
 from geo_diloco.common.wording import text_of
@@ -22,7 +22,7 @@ from geo_diloco.errors import RemoteProtocolError
 from geo_diloco.manifest import RunRules, ScriptSpec
 from geo_diloco.protocol.access import AccessRole
 from geo_diloco.protocol.amendments import AMENDABLE, SECTIONS, Amended, amended_at
-from geo_diloco.protocol.chain.series import loss_curve
+from geo_diloco.protocol.chain.series import CurveRow, loss_curve
 from geo_diloco.protocol.events import Contributor
 from geo_diloco.protocol.learner.uplink import codec_text
 from geo_diloco.protocol.metrics import METRICS_MAX, NAME_CHARACTERS_MAX, selected_metric, signed
@@ -50,14 +50,24 @@ RankRow = Annotated[tuple[int, int, int], Strict(False), _AS_LIST]
 """Lineage, term, seq."""
 HeadRow = Annotated[tuple[int, int, int, str], Strict(False), _AS_LIST]
 """Lineage, term, seq, digest."""
-LossRow = Annotated[tuple[int, float, float], Strict(False), _AS_LIST]
-"""Seq, held-out loss in nats per token, seconds since the run opened."""
-CurveRow = Annotated[tuple[int, int, int, float], Strict(False), _AS_LIST]
-"""Seq, commits, merged tokens, held-out loss."""
 TrainingRow = Annotated[tuple[int, float, float], Strict(False), _AS_LIST]
 """Merged tokens, the learners' mean training loss, learning rate."""
 RateRow = Annotated[tuple[float, float], Strict(False), _AS_LIST]
 """Age in seconds, merged tokens per second since the previous row."""
+
+
+class LossRow(NamedTuple):
+    seq: int
+    loss: float
+    """The held-out loss, in nats per token."""
+    at_s: float
+    """Seconds since the run opened."""
+
+
+_LossItems = Annotated[tuple[int, float, float], Strict(False)]
+_CurveItems = Annotated[tuple[int, int, int, float], Strict(False)]
+_JsonLossRow = Annotated[LossRow, ValidateAs(_LossItems, LossRow._make), _AS_LIST]
+_JsonCurveRow = Annotated[CurveRow, ValidateAs(_CurveItems, CurveRow._make), _AS_LIST]
 
 
 class _StatusModel(BaseModel):
@@ -396,7 +406,7 @@ class ReportedInfo(_StatusModel):
 
     selected: str = ""  # the metric by which the run is judged
     maximize: bool = False
-    curve: list[CurveRow] = []  # with the selected metric in place of the loss
+    curve: list[_JsonCurveRow] = []  # with the selected metric in place of the loss
     latest: dict[str, float] = {}  # known only to the syncer
 
 
@@ -418,7 +428,7 @@ class RunStatus(_StatusModel):
     finished: bool = False
     finish_reason: str | None = None
     finish_reason_code: str = ""
-    heldout: list[LossRow] = []
+    heldout: list[_JsonLossRow] = []
     heldout_measured_by: list[str] = []  # the learners that measured the newest loss for a slow syncer, if known
     heldout_sources: list[SourceLoss] = []  # measured by this peer
     metrics: dict[str, float] = {}  # the model's own named measures, as this peer last took them
@@ -469,7 +479,7 @@ class RunStatus(_StatusModel):
     rollback_interrupted: bool = False  # the syncer merges nothing until the owner repeats or cancels a rollback
     mirror: str | None = None  # why the peer does not mirror blobs
     loop: dict[str, dict[str, int]] = {}  # the histograms of `LagProbe`
-    curve: list[CurveRow] = []  # a sample of `heldout` that spans the run
+    curve: list[_JsonCurveRow] = []  # a sample of `heldout` that spans the run
     throughput: list[RateRow] = []  # since this process started
     timeline: list[TimedRoundInfo] = []  # unlike `rounds`, it continues across terms
     contributors: list[ContributorInfo] = []  # the largest of those that are not in `learners`
@@ -501,7 +511,7 @@ class RunStatus(_StatusModel):
     @property
     def current_loss(self) -> float | None:
         """The newest held-out loss, or None if there is none or a rollback has discarded the weights it measured."""
-        return self.heldout[-1][1] if self.heldout and self.heldout[-1][0] >= self.rollback else None
+        return self.heldout[-1].loss if self.heldout and self.heldout[-1].seq >= self.rollback else None
 
     @property
     def unit(self) -> str:
@@ -512,8 +522,8 @@ class RunStatus(_StatusModel):
     def reported_values(self) -> dict[str, float]:
         """A bounded table of the reported metrics. The selected one is first, with the last value of its curve."""
         reported = self.reported or ReportedInfo()
-        is_current = reported.curve and reported.curve[-1][0] >= self.rollback
-        recorded = {reported.selected: reported.curve[-1][3]} if is_current else {}
+        is_current = reported.curve and reported.curve[-1].seq >= self.rollback
+        recorded = {reported.selected: reported.curve[-1].loss} if is_current else {}
         rows = list((recorded | reported.latest | recorded).items())[:METRICS_MAX]
         return {name[:NAME_CHARACTERS_MAX]: value for name, value in rows}
 
@@ -549,7 +559,7 @@ def with_reported(status: RunStatus, script: ScriptSpec | None, latest: Mapping[
     reported = ReportedInfo(
         selected=selected_metric(script),
         maximize=bool(script.maximize),
-        curve=[(seq, commits, tokens, signed(script, cost)) for seq, commits, tokens, cost in status.curve],
+        curve=[row._replace(loss=signed(script, row.loss)) for row in status.curve],
         latest=dict(latest),
     )
     cleared: dict[str, Any] = {"heldout": [], "curve": [], "learning_rate": None, "is_language_model": False}
@@ -580,7 +590,7 @@ def build_status(
         seq=core.seq,
         finished=core.finished is not None,
         **with_code("finish_reason", core.finished),
-        heldout=[(seq, loss, round(heldout_at.get(seq, 0.0), 3)) for seq, loss in core.heldout],
+        heldout=[LossRow(seq, loss, round(heldout_at.get(seq, 0.0), 3)) for seq, loss in core.heldout],
         tokens_total=core.tokens_total,
         served_by=None if core.election is None else _served_by(core.election),
         commits=core.num_commits,

@@ -42,6 +42,7 @@ from geo_diloco.node.machine.memory import available_memory, is_on_ram_disk
 from geo_diloco.node.resources.preflight import checked_layout
 from geo_diloco.node.resources.weights import parameters_in_files
 from geo_diloco.node.startup.consent import is_trusted
+from geo_diloco.protocol.chain.series import CurveRow
 from geo_diloco.protocol.metrics import selected_metric, signed
 from geo_diloco.runtime.storage.archive import best_snapshot
 from geo_diloco.runtime.storage.assets import file_ref
@@ -309,8 +310,8 @@ def _results(weights: StoredWeights, manifest: RunManifest) -> dict[str, Any]:
     """Return the tokens, losses and metrics of this model, as far as the folder knows them."""
     last = last_status(weights.folder)
     status = _status_of(weights.folder, manifest)
-    rows = [row for row in _curve(status) if row[1] <= weights.commit]
-    tokens = {row[1]: row[2] for row in rows} | {status.commits: status.tokens_total}
+    rows = [row for row in _curve(status) if row.commits <= weights.commit]
+    tokens = {row.commits: row.tokens for row in rows} | {status.commits: status.tokens_total}
     found = _token_facts(weights.tokens or tokens.get(weights.commit), weights.tokens_discarded)
     if weights.is_final and (setbacks := setback_lines(status.setbacks)):
         found["setbacks"] = setbacks
@@ -327,10 +328,10 @@ def _results(weights: StoredWeights, manifest: RunManifest) -> dict[str, Any]:
     losses = [(commit, loss) for seq, commit, _, loss in rows if seq >= weights.rollback]
     if weights.heldout_loss is not None:
         losses.append((weights.commit, weights.heldout_loss))
-    if rows and rows[0][1] == 0:
-        has_other_sequences = rows[0][0] < sequences_amended_at(status) <= rows[-1][0]
+    if rows and rows[0].commits == 0:
+        has_other_sequences = rows[0].seq < sequences_amended_at(status) <= rows[-1].seq
         if not has_other_sequences:
-            found["first_heldout_loss"] = rows[0][3]
+            found["first_heldout_loss"] = rows[0].loss
         if losses:
             found["heldout_commit"], found["heldout_loss"] = losses[-1]
     if losses and (learners := read_evaluators(weights.folder).get(losses[-1][1])):
@@ -361,7 +362,7 @@ def _unmerged_text(weights: StoredWeights) -> str:
 def _has_metrics_of(status: RunStatus, commit: int) -> bool:
     """Whether the status has metrics of this commit. A former syncer keeps those of its last measurement."""
     is_syncer = status.served_by is None or status.served_by.peer == status.peer
-    return is_syncer and bool(status.metrics and status.curve) and status.curve[-1][1] == commit
+    return is_syncer and bool(status.metrics and status.curve) and status.curve[-1].commits == commit
 
 
 def _parse_source(source: Path | str | Invite) -> Path | Invite:
@@ -409,7 +410,7 @@ def _status_of(folder: RunDir, manifest: RunManifest) -> RunStatus:
     return ended_status(manifest.run_id(), [folder]) or stopped_status(folder) or last_status(folder)
 
 
-def _curve(status: RunStatus) -> Sequence[tuple[int, int, int, float]]:
+def _curve(status: RunStatus) -> Sequence[CurveRow]:
     return status.curve or (status.reported.curve if status.reported else [])
 
 

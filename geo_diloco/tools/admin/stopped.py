@@ -20,6 +20,7 @@ from geo_diloco.runtime.discovery.contacts import read_contacts
 from geo_diloco.runtime.storage.archive import SnapshotArchive
 from geo_diloco.runtime.storage.chain import read_entries, read_log, winning_chain
 from geo_diloco.runtime.wire.status import (
+    LossRow,
     RunStatus,
     SyncerInfo,
     TimedRoundInfo,
@@ -107,7 +108,7 @@ def stopped_status(folder: RunDir) -> RunStatus | None:
         heldout_sources=summary.heldout_sources,
         heldout_measured_by=newest_evaluators(folder, ledger.heldout),
         progress=commit.progress if commit else current.progress,
-        heldout=[(seq, loss, 0.0) for seq, loss in ledger.heldout],
+        heldout=[LossRow(seq, loss, 0.0) for seq, loss in ledger.heldout],
         curve=loss_curve(ledger.heldout, ledger.totals) if whole or ledger.totals else [],
         rollback=commit.rollback if commit else summary.rollback,
         throughput=current.throughput,
