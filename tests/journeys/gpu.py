@@ -18,14 +18,13 @@ def use_card():
     import tests.support.simulated_device  # noqa: F401
     from geo_diloco.groups import learner
     from geo_diloco.training.evaluation import cost
-    from geo_diloco.training.models import base_weights
 
     def report_cpu_pass(module, _, output):
         is_real = isinstance(module, torch.nn.Embedding) and type(output) is torch.Tensor
         if is_real and output.device.type == "cpu":
             print(CPU_PASS, file=sys.stderr)
 
-    cost.LARGE_PARAMETERS = base_weights.LARGE_BASE_BYTES = 0
+    cost.LARGE_PARAMETERS = 0
     learner._gpus = lambda config: []  # --device has no name for this kind of card
     register_module_forward_hook(report_cpu_pass)
 

@@ -357,7 +357,8 @@ def _prepare_lora(
 ) -> tuple[ModelSpec, nn.Module]:
     """Write the base model's assets, and build the model from them as a learner does."""
     write_base(spec, assets)
-    if is_large_base(assets) and _has_all_weights(spec, assets):
+    is_compared = runs_model and not is_large_base(assets)
+    if not is_compared and _has_all_weights(spec, assets):
         spec, model = _prepare_from_files(spec, data, assets, note, runs_model=runs_model)
     else:
         spec, model = _prepare_beside_reference(spec, data, assets, note)
