@@ -11,10 +11,12 @@ from transformers import AutoModelForCausalLM
 import geo_diloco
 from geo_diloco.cli.monitor.status_text import status_text
 from geo_diloco.errors import ModelError
+from geo_diloco.groups.runs.progress import is_trained
 from geo_diloco.node import amend, export, list_snapshots
 from geo_diloco.node.api.standby import Standby
 from geo_diloco.node.handlers import evaluation, evaluation_model
 from geo_diloco.protocol.events import EvaluationOffered
+from geo_diloco.runtime.wire.status import RunStatus
 from geo_diloco.training.evaluation import cost, requested
 from geo_diloco.training.evaluation.heldout import heldout_loss
 from geo_diloco.training.loop import builtin
@@ -115,12 +117,18 @@ def test_a_standbys_export_names_the_learner_that_measured(tmp_path, monkeypatch
     checked_export(tmp_path / "standby", batches)
 
 
-def test_learners_with_gpus_catch_a_faulty_one_and_answer_the_prompts(tmp_path, monkeypatch):
-    """Of two learners, only an audit can tell which is wrong."""
+@pytest.fixture
+def own_passes(monkeypatch):
+    """Count the model as large and the learners as GPUs, and record the founder's forward passes."""
     own_passes = []
     monkeypatch.setattr(evaluation_model.EvaluationModel, "_check_pass", lambda *_: own_passes.append(1))
     monkeypatch.setattr(cost, "LARGE_PARAMETERS", 0)
     monkeypatch.setattr(requested, "EvaluationOffered", lambda offer, **_: EvaluationOffered(offer, True))
+    return own_passes
+
+
+def test_learners_with_gpus_catch_a_faulty_one_and_answer_the_prompts(tmp_path, monkeypatch, own_passes):
+    """Of two learners, only an audit can tell which is wrong."""
     ascends = [False, True]
 
     def make_optimizer(model, inner):
@@ -144,6 +152,27 @@ def test_learners_with_gpus_catch_a_faulty_one_and_answer_the_prompts(tmp_path, 
         status = founder.status()
     checked_export(tmp_path / "founder", batches)
     assert [status["answers"][end]["commits"] for end in (0, -1)] == [0, status["commits"]]
+    assert not own_passes
+
+
+def test_a_founder_that_resumes_at_the_end_waits_for_the_gpu(tmp_path, monkeypatch, own_passes):
+    answer = requested.RequestedEvaluation._answer
+
+    def leave_at_the_end(self, request):
+        if not request.is_final:
+            return answer(self, request)
+        monkeypatch.setattr(requested.RequestedEvaluation, "_answer", answer)
+        founder.close()
+        return self._peer.request_stop("Ctrl-C")
+
+    monkeypatch.setattr(requested.RequestedEvaluation, "_answer", leave_at_the_end)
+    with found(tmp_path, 6, "[election]\nlease_seconds = 3\n") as founder:
+        learn(founder, tmp_path / "learner")
+    with geo_diloco.found(tmp_path / "founder", port_mapping=False) as founder:
+        wait_until(lambda: is_trained(RunStatus.parse(founder.status())), "the closing rounds to give the learner up")
+        batches = learn(founder, tmp_path / "learner")
+        assert founder.wait_finished(LIMIT_S)
+    checked_export(tmp_path / "founder", batches)
     assert not own_passes
 
 

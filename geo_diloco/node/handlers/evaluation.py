@@ -24,7 +24,7 @@ from geo_diloco.common.machine_settings import NO_HOST
 from geo_diloco.errors import DataError
 from geo_diloco.manifest import PeerId, Seq
 from geo_diloco.node.context import NodeContext
-from geo_diloco.node.folder.evaluators import record_evaluators
+from geo_diloco.node.folder.evaluators import newest_evaluators, record_evaluators
 from geo_diloco.node.folder.finished import LATE_FILE, late_losses, save_late_losses
 from geo_diloco.node.handlers.answers import AnswerKeeper
 from geo_diloco.node.handlers.archiving import ArchiveHandler
@@ -44,6 +44,8 @@ from geo_diloco.training.evaluation.cost import SLOW_S, is_large, is_slow_on_cpu
 
 END_WAIT_S = 10.0
 """How long the end of the run waits for the measurement of a model that is not mapped, so that the chain records it."""
+RETURN_S = 120.0
+"""How long a syncer that resumes just before the final measurement waits for learners to load the model again."""
 AFTER_END_S = 600.0
 """The limit on measuring after the run's end. A syncer that is started on a finished run has none."""
 BRIEF_S = 10.0
@@ -204,10 +206,20 @@ class EvaluationHandler:
         """Waiting keeps an old Theta in memory, which only a small model or an adapter allows."""
         return not self._model.is_mapped or self._ctx.manifest.model.lora is not None
 
+    async def _wait_for_devices(self, driver: Driver) -> None:
+        """Return once it is known who should run the model. At the end, wait only if learners have measured."""
+        core = driver.core
+        if not self._may_get_accelerator:
+            return
+        await driver.wait_until(lambda: core.is_ending or not core.awaits_devices)
+        if core.awaits_devices and newest_evaluators(self._ctx.run_dir, core.ledger.heldout):
+            with suppress(TimeoutError):
+                async with asyncio.timeout(RETURN_S):
+                    await driver.wait_until(lambda: not core.awaits_devices)
+
     async def _answer(self, driver: Driver, seq: Seq, thetas: asyncio.Future[Weights]) -> None:
         core = driver.core
-        if self._may_get_accelerator:
-            await driver.wait_until(lambda: core.is_ending or not core.awaits_devices)
+        await self._wait_for_devices(driver)
         began = time.monotonic()
         self._watchdog = watchdog = asyncio.get_running_loop().call_later(SLOW_S, self._set_slow, driver, True)
         try:
@@ -230,6 +242,8 @@ class EvaluationHandler:
         await driver.wait_until(lambda: self._order is not order or driver.core.is_ending)
         if self._order is order and self._periodic and self._is_outdated(driver.core.ledger, self._periodic):
             self._model.interrupt.set()
+        if self._order is order:
+            await self._wait_for_devices(driver)
         # Learners leave at the end, so find out first whether they are needed. That takes at most `SLOW_S`.
         await driver.wait_until(
             lambda: self._order is not order or self._is_slow is not None or not driver.core.has_evaluators

@@ -49,6 +49,10 @@ class Auditor:
         inputs = (MergeInput(each.peer, each.claim.blob, each.claim.base_version, 1.0, each.scale) for each in chosen)
         return [Audit(chosen[0].claim.id.fragment, tuple(inputs))]
 
+    def cancel(self) -> None:
+        """Withdraw the request, so that the next round makes another."""
+        self._pending = []
+
     def finished(self, event: Audited, now: MonoMs) -> None:
         """Take the result of the syncer or a collector."""
         self._conclude([event], now, is_trusted=True)

@@ -324,7 +324,9 @@ class SyncerMachine:
             if self._rollback_queue.hold_reason:
                 self._roll_back()
             elif not self._draining:
-                effects += self._delegate_audits(self._advance_rounds(now), now)
+                effects += self._advance_rounds(now)
+                if (results := self.audit_panel.conclude(now)) is not None:
+                    self._weight_policy.screen.auditor.learners_finished(results, now)
                 self._review_released_plan(now)
                 if self._closing.is_under_way:
                     self.delegation.abandon()
@@ -340,25 +342,27 @@ class SyncerMachine:
     def _advance_rounds(self, now: MonoMs) -> list[Effect]:
         ending = self._stop_rule.reason
         had_begun = self._closing.has_begun
-        effects = self._collectors.route(self._closing.advance(now, is_ending=ending is not None), now)
+        effects = self._route(self._closing.advance(now, is_ending=ending is not None), now)
         if self._closing.has_begun:
             return effects
         if had_begun:
             self._rounds.move_clock(now)
         if ending is None:
             effects += self._rounds.open_due(now, scheduled_max=self._closing.scheduled_rounds_max())
-        return effects + self._collectors.route(self._rounds.close_due(now, ending=ending), now)
+        return effects + self._route(self._rounds.close_due(now, ending=ending), now)
 
-    def _delegate_audits(self, effects: list[Effect], now: MonoMs) -> list[Effect]:
-        """Replace the syncer's own audit with requests to learners that have accelerators, and take their results."""
+    def _route(self, effects: list[Effect], now: MonoMs) -> list[Effect]:
+        """Pass work on to collectors, and an audit to learners with accelerators if they can get deltas from here."""
         audit = next((each for each in effects if isinstance(each, Audit)), None)
-        if audit is not None and self.delegation.uses_accelerators:
-            auditors = [] if self._closing.has_begun else self.delegation.auditors()
+        receives_deltas = len(self._inbox.collector_of) < len(self._ledger.heads)
+        if audit is not None and receives_deltas and self.delegation.uses_accelerators:
             effects.remove(audit)
-            effects += [self._send(*each) for each in self.audit_panel.open(audit, auditors, now).items()]
-        if (results := self.audit_panel.conclude(now)) is not None:
-            self._weight_policy.screen.auditor.learners_finished(results, now)
-        return effects
+            if self._closing.has_begun or audit.fragment in self._inbox.collector_of:
+                self._weight_policy.screen.auditor.cancel()
+            else:
+                requests = self.audit_panel.open(audit, self.delegation.auditors(), now)
+                effects += [self._send(peer, request) for peer, request in requests.items()]
+        return self._collectors.route(effects, now)
 
     def _roll_back(self) -> None:
         if not (self._draining or self._rounds.is_merging()):

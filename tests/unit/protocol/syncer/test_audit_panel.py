@@ -83,6 +83,13 @@ def test_the_deltas_are_kept_until_a_silent_auditor_is_given_up():
     assert not rounds.syncing.core.is_audited(audit.inputs[0].blob)
 
 
+def test_a_collector_is_not_asked_to_audit_on_its_cpu():
+    syncer = GpuRounds(2).syncing.core._syncer
+    syncer._inbox.collector_of[0] = PEERS[7]
+    assert not syncer._route([Audit(0, ())], 0)
+    assert [each.to for each in syncer._route([Audit(1, ())], 0)] == PEERS[:2]
+
+
 def test_an_auditor_does_not_count_as_silent():
     rounds = GpuRounds(2, verdict=None)
     rounds.play(QUIET, QUIET)
