@@ -59,6 +59,9 @@ def make_manifest(*, num_fragments: int = 2, **changes: Any) -> RunManifest:
 class ScriptedPort:
     """A NodePort whose orders a test writes beforehand, per step; keeps what the learner reports."""
 
+    evaluation_request = None
+    audit = None
+
     def __init__(self, resume: tuple[int, int] = (0, 0)) -> None:
         self.progress = 0.0
         self.resume = resume

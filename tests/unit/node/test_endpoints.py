@@ -54,6 +54,7 @@ class Site:
         self.heard, self.awaited, self.stack = [], {}, AsyncExitStack()
         self.ctx = ctx = node_context("syncer", folder / "node", MANIFEST, LAYOUT, host="127.0.0.1")
         self.store, self.source = ctx.store, BlobStore(folder / "source")
+        self.is_audited = lambda blob: False
         self.core, self.driver = self, Driver(self, log=EventLog())
         sealer = Sealer(ctx.identity, run=ctx.run, boot=BootId("0" * 16))
         self.links = Links(self.driver, sealer, connect=None, url_of=None, take_entry=None, heard=None, log=ctx.log)
