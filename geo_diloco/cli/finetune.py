@@ -120,7 +120,12 @@ def _run(
     with serving(pending, choices, view) as run, ExitStack() as stack:
         choose_target()  # the command before this one may have taken it
         if (earlier := pending.folder()) is not None:
-            say("resuming the unfinished run of this command")
+            is_saved = pending.saved_model() is not None
+            say(
+                "resuming for the report of the saved model"
+                if is_saved
+                else "resuming the unfinished run of this command"
+            )
         elif similar := pending.similar_command():
             say("note: this is a new run, since an unfinished one of this model and data has other options", err=True)
             say(f"To resume that one instead, press Ctrl-C and run:\n  {similar}", err=True)

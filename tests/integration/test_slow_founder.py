@@ -162,7 +162,6 @@ def test_a_founder_that_resumes_at_the_end_waits_for_the_gpu(tmp_path, monkeypat
         if not request.is_final:
             return answer(self, request)
         monkeypatch.setattr(requested.RequestedEvaluation, "_answer", answer)
-        founder.close()
         return self._peer.request_stop("Ctrl-C")
 
     monkeypatch.setattr(requested.RequestedEvaluation, "_answer", leave_at_the_end)

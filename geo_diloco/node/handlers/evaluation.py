@@ -45,7 +45,7 @@ from geo_diloco.training.evaluation.cost import SLOW_S, is_large, is_slow_on_cpu
 END_WAIT_S = 10.0
 """How long the end of the run waits for the measurement of a model that is not mapped, so that the chain records it."""
 RETURN_S = 120.0
-"""How long a syncer that resumes just before the final measurement waits for learners to load the model again."""
+"""How long the final measurement waits for learners that are paused, or load the model again after Ctrl-C."""
 AFTER_END_S = 600.0
 """The limit on measuring after the run's end. A syncer that is started on a finished run has none."""
 BRIEF_S = 10.0
@@ -212,10 +212,14 @@ class EvaluationHandler:
         if not self._may_get_accelerator:
             return
         await driver.wait_until(lambda: core.is_ending or not core.awaits_devices)
-        if core.awaits_devices and newest_evaluators(self._ctx.run_dir, core.ledger.heldout):
+
+        def is_settled() -> bool:
+            return core.has_evaluators or not (core.awaits_devices or core.uses_accelerators)
+
+        if core.is_ending and newest_evaluators(self._ctx.run_dir, core.ledger.heldout):
             with suppress(TimeoutError):
                 async with asyncio.timeout(RETURN_S):
-                    await driver.wait_until(lambda: not core.awaits_devices)
+                    await driver.wait_until(is_settled)
 
     async def _answer(self, driver: Driver, seq: Seq, thetas: asyncio.Future[Weights]) -> None:
         core = driver.core
