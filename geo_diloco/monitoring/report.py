@@ -215,7 +215,7 @@ def _answer_facts(result: FineTuneResult) -> list[str]:
 def _examples(samples: SamplesInfo, lost: set[str]) -> list[ReportExample]:
     before, after = ([] if each is None else each.answers for each in (samples.before, samples.after))
     rows = zip_longest(samples.prompts, samples.expected, before, after, fillvalue="")
-    examples = [ReportExample(prompt, *answers) for prompt, *answers in rows if prompt]
+    examples = [ReportExample(prompt, right, first, last) for prompt, right, first, last in rows if prompt]
     if lost and samples.before is not None and samples.after is not None:
         question = next(each for each in samples.before.general if each in lost)
         answers = samples.before.general[question], samples.after.general.get(question, "")
