@@ -65,7 +65,13 @@ def run_trainer(options: argparse.Namespace) -> dict[str, Any]:
 
 def measure(options: argparse.Namespace) -> dict[str, Any]:
     ends: list[float] = []
-    register_optimizer_step_post_hook(lambda *_: ends.append(time.perf_counter()))
+
+    def record_step(*_: object) -> None:
+        """Begin after the founder's first measurement, which waits for a learner and would slow it down."""
+        if ends or options.role == "trainer" or geo_diloco.fetch_status(options.invite)["heldout"]:
+            ends.append(time.perf_counter())
+
+    register_optimizer_step_post_hook(record_step)
     facts = run_learner(options, ends) if options.role == "learner" else run_trainer(options)
     speed = (len(ends) - 1) * options.rows * options.length / (ends[-1] - ends[0])
     return {"tokens_per_s": speed, "peak_gb": resident_memory(os.getpid())[1] / 1e9, **facts}
@@ -88,8 +94,6 @@ def compare(options: argparse.Namespace) -> None:
     results = {}
     with Children(options.folder) as children:
         founder, info = start_founder(children, options.folder, manifest, limit_s=600)
-        while not geo_diloco.fetch_status(info["invite"])["heldout"]:
-            time.sleep(1)
         for role in ("learner",) if options.only_run else ("trainer", "learner"):
             line = [sys.executable, "-m", __spec__.name, *sys.argv[1:], "--role", role, "--invite", info["invite"]]
             output = subprocess.run(line, check=True, stdout=subprocess.PIPE).stdout

@@ -71,8 +71,9 @@ class Command:
         return found[0]
 
     def tokens_per_second(self, count: int) -> list[float]:
-        """Return the speeds of this many steps after the first."""
-        while len(lines := self._steps.read_text().splitlines()) <= count:
+        """Return the speeds of this many steps after the current one."""
+        num_done = len(self._steps.read_text().splitlines())
+        while len(lines := self._steps.read_text().splitlines()[num_done:]) <= count:
             self.poll()
         self.poll()
         rows = [list(map(float, line.split())) for line in lines]
@@ -112,8 +113,6 @@ def measure(folder: Path, model: str, tokens: int, steps: int) -> None:
     start = "start", write_manifest(folder, model, tokens), "--run-dir", home, "--host", "127.0.0.1", "--json"
     with running(Command(folder, "founder", *start)) as founder:
         invite = json.loads(founder.wait_for(r'\{.*"learner_invite".*\}'))["learner_invite"]
-        while not folder_status(home)["heldout"]:
-            founder.poll()
         files = sum(each.stat().st_size for each in (home / "assets" / "base").iterdir())
         limit = files // 2 + LIBRARY_BYTES
         print(f"files {files / 1e9:.2f} GB, --max-memory {limit / 1e9:.2f} GB, steps of {tokens} tokens", flush=True)
@@ -125,6 +124,8 @@ def measure(folder: Path, model: str, tokens: int, steps: int) -> None:
         for name, flags in arms.items():
             join = "join", invite, "--run-dir", folder / name, "--device", "cpu", *flags
             with running(Command(folder, name, *join)) as learner:
+                while not folder_status(home)["heldout"]:  # the first loss is measured once a learner has joined
+                    learner.poll()
                 speeds = learner.tokens_per_second(steps)
                 print(f"{name}: {learner.wait_for(r'on cpu: .*')}")
                 spread = f"{min(speeds):.1f} to {max(speeds):.1f}"
