@@ -110,6 +110,8 @@ class Policies:
     """In a script run, work that is merged before its learner has reported it does not lower the limits."""
     finishes_abandoned_merges: bool = _since(9)
     """A learner ignores the refusal of work whose merge it is still adopting, after a reform has abandoned that."""
+    carries_late_steps: bool = _since(9)
+    """The limit on the carry leaves room for the steps that a learner took while its delta was being merged."""
 
 
 _FIRST_REVISIONS: dict[str, int] = {each.name: each.metadata["since"] for each in fields(Policies)}

@@ -90,6 +90,8 @@ NO_ROUND = 0
 """The round number of work that a stopped learner submits without a request."""
 HAND_IN_SAMPLES_MAX = 2
 """The most samples that wait in memory for the encoder while a stopping learner submits all fragments."""
+LATENESS_MAX = 4.0
+"""The largest factor by which a late merge widens the limit on the carry."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -642,7 +644,21 @@ class LearnerMachine:
         # The budget of a closing run already counts on the whole carry.
         keeps_all = self.limit.is_closing and self._rules.policies.closes_with_all_work
         carry_factor = inf if keeps_all else self._carry_factors.get(step.fragment, 1.0)
+        if contribution is not None and self._rules.policies.carries_late_steps and not self._sync.lockstep:
+            carry_factor *= self._lateness(contribution, step)
         return self._adoptions.reached(step, contribution, carry_factor)
+
+    def _lateness(self, contribution: Contribution, step: Step) -> float:
+        """Return the steps since a sample over the steps in it, if the newest commit has merged it, and otherwise 1.
+
+        Such a learner has missed no round. Its carry is long only because the merge was late or the delta short.
+        """
+        merged = step.commits[-1].participants if step.commits else ()
+        if all(each.peer != self._peer for each in merged):
+            return 1.0
+        sampled_at = self._sampled_at.get(step.fragment, contribution.id.last_step)
+        sampled_steps = max(1, sampled_at - contribution.first_step)
+        return min(LATENESS_MAX, max(1.0, (self.step - sampled_at) / sampled_steps))
 
     def adopted(self, event: Adopted) -> list[Effect]:
         adoption = self._adoptions.done(event.fragment, event.version)

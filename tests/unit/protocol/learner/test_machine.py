@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+import pytest
+
 from geo_diloco.manifest import FragmentId, Version
 from geo_diloco.protocol.chain.ledger import BASES_KEPT
 from geo_diloco.protocol.effects import (
@@ -397,6 +399,16 @@ def test_a_participant_subtracts_its_own_delta() -> None:
     assert only(take(learning, chain.commit(0, of(claim))), Adopt) == [Adopt(P0, Version(1), claim.blob, 1.0)]
     learning.train(2)
     assert adopt(learning, 1) == [TokensMerged(P0, Version(1), 100), ForgetBlob(claim.blob)]
+
+
+@pytest.mark.parametrize(("late_steps", "limit"), [(1, 1.0), (6, 3.0), (20, 4.0)])
+def test_only_the_merge_of_its_own_delta_leaves_room_for_the_steps_since(late_steps, limit) -> None:
+    learning, chain = begun()
+    learning.train()
+    claim = handed_in(learning)
+    learning.train(late_steps)
+    assert only(take(learning, chain.commit(0)), Adopt) == [Adopt(P0, Version(1), None, 1.0)]
+    assert only(take(learning, chain.commit(0, of(claim))), Adopt) == [Adopt(P0, Version(2), claim.blob, limit)]
 
 
 def test_a_learner_that_was_left_out_carries_everything() -> None:
