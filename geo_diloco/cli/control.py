@@ -50,6 +50,7 @@ def leave(run: Run = None, wait: Wait = WAIT_S, as_json: AsJson = False) -> None
 
 
 def _send(action: Action, run: str | None, wait_s: float, as_json: bool) -> None:
+    from geo_diloco.node.control.channel import MEMBER_ROLE
     from geo_diloco.node.control.commands import send_command
     from geo_diloco.tools.admin.runs import find_run
 
@@ -67,5 +68,7 @@ def _send(action: Action, run: str | None, wait_s: float, as_json: bool) -> None
     if peer.pause_reasons and peer.state != "leaving":
         state += f"{' and will pause' if peer.state == 'starting' else ''}: {'; '.join(peer.pause_reasons)}"
     answer(f"{who} {state}")
+    if peer.role == MEMBER_ROLE and peer.state == "left":
+        answer("It is still in its group: repeat `join` to start it, or delete its files with `group leave`.")
     if peer.steps:
         answer(f"contributed: {peer.contribution_text()}")

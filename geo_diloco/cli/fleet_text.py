@@ -92,7 +92,7 @@ def time_lines(recipe: Recipe, step_seconds: float | None, links: FleetLinks) ->
     direct = round(_estimate(recipe, seconds, replace(links, learners=most, has_cache=False)).merges)
     if direct < min(relayed, MERGES_ENOUGH):
         lines.append(
-            f"The founder's uplink of {8 * links.server_up / 1e6:g} Mbit/s lets {most} learners merge "
+            f"A founder's uplink of {8 * links.server_up / 1e6:g} Mbit/s lets {most} learners merge "
             f"{_count(direct, 'time')}, or {relayed} with a relay. More merges teach more from each token."
         )
     return lines

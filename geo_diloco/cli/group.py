@@ -69,7 +69,8 @@ def create(
     answer(
         f"On each machine that is to help, run this once and leave it running:\n\n  geo-diloco join {invite}\n\n"
         "Whoever has that invite can read the data of your runs. Then, on this machine:\n\n"
-        f"  geo-diloco finetune MODEL DATA --group {name}"
+        f"  geo-diloco finetune MODEL DATA --group {name}\n\n"
+        f"For a manifest from `init`, run `geo-diloco start run.toml --group {name}` instead."
     )
 
 

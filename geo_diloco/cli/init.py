@@ -54,18 +54,20 @@ def init(
         from geo_diloco.cli.plan_text import init_lines
 
         lines = [*init_lines(request, plan), ""]
-    options.answer("\n".join([*lines, _next_steps(path, script=request.script)]))
+    options.answer("\n".join([*lines, _next_steps(path, request)]))
 
 
 options.add_flags(init, request=options.REQUEST_OPTIONS)
 
 
-def _next_steps(path: Path, *, script: bool) -> str:
-    advice = "start the run" if script else "edit it if you like, then start the run"
+def _next_steps(path: Path, request: RunRequest) -> str:
+    advice = "start the run" if request.script else "edit it if you like, then start the run"
+    suits_group = not (request.script or request.factory or request.own_data)
+    routes = "--group NAME, --relay ADDRESS" if suits_group else "--relay ADDRESS"
     return (
         f"wrote {path}; {advice} for learners on this machine:\n"
         f"  geo-diloco start {quote(str(path))}\n"
-        "For other machines, add --relay ADDRESS, or --host 0.0.0.0 --announce HOST if they can reach this one."
+        f"For other machines, add {routes}, or --host 0.0.0.0 --announce HOST if they reach this one."
     )
 
 

@@ -48,13 +48,22 @@ def locate(
     known = local_runs()
     if text == FROM_ENVIRONMENT:
         if takes_invite and not known:
-            raise RunDirError(f"this machine has no run, and {INVITE_VARIABLE} is not set; give an invite or a folder")
+            raise _no_run_error()
         run = find_run(None)
     elif any(each.has_name(text) or (len(text) >= ID_PREFIX_MIN and each.run.startswith(text)) for each in known):
         run = find_run(text)
     else:
         return text
     return str(folder_of(run.most_advanced() if newest else run, roles))
+
+
+def _no_run_error() -> RunDirError:
+    from geo_diloco.groups.membership import MemberFolder
+
+    if groups := ", ".join(each.invite.name for each in MemberFolder.known()):
+        remedy = "keep `geo-diloco join` running until the owner opens one, or give an invite or a folder"
+        return RunDirError(f"this machine is a member of {groups}, and has no run at present", remedy=remedy)
+    return RunDirError(f"this machine has no run, and {INVITE_VARIABLE} is not set; give an invite or a folder")
 
 
 def runs(as_json: Annotated[bool, typer.Option("--json", help="Print a JSON list, with the folders.")] = False) -> None:

@@ -60,7 +60,7 @@ def start(
     """Start a run and print its invite, or resume a run.
 
     This process is the syncer: it merges learners' work and does not train. Add learners with `join`, or lend it a
-    group's with --group.
+    group's with --group. The group then decides this process's addresses and ports.
     """
     settings = peer_config(flags.pop("config"), device=device, **flags)
     source = Path(locate(source, OWNER, takes_invite=False))

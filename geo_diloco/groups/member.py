@@ -341,7 +341,8 @@ class GroupMember:
             self._finish()
             self.tell(f"finished, with {outcome.tokens:,} tokens from this machine; waiting for the next run")
         elif learner.is_leaving:
-            self.tell(f"stopped training: {self._why_stopping}")
+            merged = f"; the run has {outcome.tokens:,} tokens from this machine" if outcome.tokens else ""
+            self.tell(f"stopped training: {self._why_stopping}{merged}")
         elif outcome.failure is None:
             self._skip("its learner was told to leave")
         else:

@@ -56,7 +56,7 @@ class MemberFolder:
         """Return the membership with this group's name or this folder, or the only one. Raises ConfigError."""
         if wanted is not None and (found := cls._read(Path(wanted).expanduser())):
             return found
-        known = [each for each in map(cls._read, sorted(state_root().glob("memberships/*"))) if each]
+        known = cls.known()
         matches = [each for each in known if wanted in (None, each.invite.name)]
         if len(matches) == 1:
             return matches[0]
@@ -64,6 +64,11 @@ class MemberFolder:
             raise ConfigError("this machine is in no group", remedy="if it joined with --run-dir, give that folder")
         choices = ", ".join(f"{each.invite.name} ({each.root})" for each in matches or known)
         raise ConfigError(f"{len(matches) or 'no'} groups match", remedy=f"give a name or a folder: {choices}")
+
+    @classmethod
+    def known(cls) -> list[MemberFolder]:
+        """Return the memberships that have their default folder."""
+        return [each for each in map(cls._read, sorted(state_root().glob("memberships/*"))) if each]
 
     @classmethod
     def _read(cls, root: Path) -> MemberFolder | None:

@@ -188,7 +188,8 @@ def standby_advice(status: RunStatus) -> str:
     """Say how to add a standby, with the flags with which it is most likely to be reachable."""
     flags = "--host 0.0.0.0 --announce HOST" if status.relay is None else "--relay ADDRESS"
     command = f"geo-diloco join invite.txt --no-train {flags}"
-    return f"copy invite.txt from the founder's folder to another machine, and run `{command}` there"
+    in_group = "in a group, a member becomes one some time after `geo-diloco group trust`"
+    return f"copy invite.txt from the founder's folder to another machine, and run `{command}` there ({in_group})"
 
 
 def failover(status: RunStatus) -> Failover:

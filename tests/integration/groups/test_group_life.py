@@ -138,6 +138,9 @@ def test_an_idle_member_stays_small_and_obeys_its_user(runs, tmp_path):
         assert run.members()[member]["runs"] == runs
         assert list((tmp_path / "config").rglob("geo-diloco-lab-*"))
 
+        run.begin("user", "status", variables=variables)
+        assert run.ended("user") != 0
+        assert "is a member of lab, and has no run" in run.log("user")
         assert "is paused" in as_member("pause")
         assert run.members()[member]["state"] == "resting"
         assert "is idle" in as_member("resume")
