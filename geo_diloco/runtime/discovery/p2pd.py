@@ -234,11 +234,10 @@ class Daemon:
 
     async def close(self) -> None:
         """Stop p2pd and wait until it has exited, even if the caller is cancelled meanwhile. Idempotent."""
-        closing = asyncio.create_task(self._close())
         try:
-            await asyncio.shield(closing)
+            await self._close()
         except asyncio.CancelledError:
-            await asyncio.wait((closing,))
+            await self.close()  # a shielded task would not do, since a loop that stops cancels every task
             raise
 
     async def _close(self) -> None:

@@ -24,7 +24,7 @@ from geo_diloco.runtime.bootstrap.service import open_bootstrap
 from geo_diloco.runtime.discovery import dht
 from geo_diloco.runtime.discovery.addresses import DirectoryAddresses
 from geo_diloco.runtime.discovery.dht import PeerRecord, rank_candidates
-from geo_diloco.runtime.discovery.p2pd import FOLDER_PREFIX, StateFolder
+from geo_diloco.runtime.discovery.p2pd import FOLDER_PREFIX, Daemon, DaemonOptions, StateFolder
 from geo_diloco.runtime.wire.identity import Identity
 from tests.support.ports import free_port
 from tests.support.runtime.dht_sites import (
@@ -226,6 +226,24 @@ def test_a_bootstrap_with_another_identity_is_not_joined(tmp_path: Path) -> None
             await joining
 
     run(scenario, tmp_path)
+
+
+def test_a_loop_that_stops_still_waits_for_the_daemon_that_it_was_closing(tmp_path: Path) -> None:
+    binary = tmp_path / "daemon"
+    binary.write_text("#!/bin/sh\ntrap '' TERM\necho 'Peer ID: any'\nexec sleep 60\n")
+    binary.chmod(0o755)
+    state = StateFolder(tmp_path)
+
+    async def stop_while_closing():
+        daemon = await Daemon.start(DaemonOptions(binary=binary, listen=()), state)
+        closing = asyncio.create_task(daemon.close())
+        await asyncio.sleep(0)
+        return daemon, closing
+
+    daemon, closing = asyncio.run(stop_while_closing())
+    state.release()
+    assert closing.cancelled()
+    assert daemon._process.returncode is not None
 
 
 def test_local_address_errors_are_raised_at_once(tmp_path: Path) -> None:
