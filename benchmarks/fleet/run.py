@@ -18,7 +18,7 @@ import tempfile
 import time
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from multiprocessing.process import BaseProcess
 from pathlib import Path
 from typing import Any
@@ -205,7 +205,7 @@ def train(peers: Peers, job: Job, arm: Arm, root: Path) -> dict[str, Any]:
     (home / "pace").rename(home / "go")
     began_at = time.monotonic()
     bring_mishaps(peers, arm, owner, manifest.stop.tokens)
-    peers.wait_until(lambda: rb'\"kind\":\"finished\"' in folder.chain.read_bytes())
+    peers.wait_until(lambda: rb"\"kind\":\"finished\"" in folder.chain.read_bytes())
     seconds = peers.trained() * seconds_per_token if is_alone else peers.speed * (time.monotonic() - began_at)
     (sent, _), _ = peers.network.traffic(OWNER)
     peers.wait_until(lambda: owner.exitcode == 0)
@@ -237,8 +237,12 @@ def main() -> None:
     parser.add_argument("arms", type=Arm.parse, nargs="+")
     parser.add_argument("--results", type=Path, default=RESULTS)
     parser.add_argument("--keep", type=Path, help="keep the runs in this new folder")
+    parser.add_argument(
+        "--slow-down", type=float, default=1.0, help="a factor on the emulation's time, for a slow host"
+    )
     options = parser.parse_args()
     job = JOBS[options.job]
+    job = replace(job, pace=job.pace / options.slow_down)
     FORKS.set_forkserver_preload(PRELOADED)
     with tempfile.TemporaryDirectory() as scratch:
         root = (options.keep or Path(scratch) / "runs").absolute()
