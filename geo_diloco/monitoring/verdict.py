@@ -165,16 +165,16 @@ def _lacks_answers(result: FineTuneResult) -> bool:
 def _losses(status: RunStatus) -> LossCourse | None:
     if not status.curve:
         return None
-    first, *later = status.curve
+    first_loss = _first_loss(status)
+    later = status.curve if status.curve[0].commits else status.curve[1:]
     rows = [row for row in later if row.seq >= status.rollback]
-    has_first = first.commits == 0 and first.seq >= sequences_amended_at(status)
-    if not (has_first and rows and rows[-1].commits == status.commits):
+    if first_loss is None or not rows or rows[-1].commits != status.commits:
         return None
     lowest = min(reversed(rows), key=lambda row: row.loss)
     recent = [loss for _, loss, _ in status.training[len(status.training) * 4 // 5 :]]
     has_repeated_rows = (status.epoch or 0) >= 1.5
     return LossCourse(
-        first=first.loss,
+        first=first_loss,
         final=rows[-1].loss,
         lowest=lowest.loss,
         lowest_share=lowest.tokens / max(1, status.tokens_total),
@@ -182,6 +182,16 @@ def _losses(status: RunStatus) -> LossCourse | None:
         largest_spike=_largest_rise([row.loss for row in rows if row.tokens <= lowest.tokens]),
         was_measured_midway=any(0 < row.commits < rows[-1].commits for row in later),
     )
+
+
+def _first_loss(status: RunStatus) -> float | None:
+    """Return the loss before training, if it was measured on the same sequences as the others."""
+    first = status.curve[0]
+    if first.seq < sequences_amended_at(status):
+        return None
+    if first.commits == 0:
+        return first.loss
+    return None if status.samples is None else status.samples.base_loss
 
 
 def _largest_rise(losses: list[float]) -> float:

@@ -77,6 +77,14 @@ class AnswerKeeper:
                 with module.disable_adapter():
                     answer(0)
 
+    def measure_base(self, model: EvaluationModel) -> None:
+        """Measure the loss before training, for a run whose first syncer was lost before it had recorded that."""
+        module: Any = model.module
+        with self._reporting_failure("the loss before training can't be measured"), module.disable_adapter():
+            if (loss := model.loss(model.evaluator.measure)) is not None:
+                self.score(model, 0)
+                self._change({"base_loss": loss})
+
     def score(self, model: EvaluationModel, commit: int) -> None:
         """Count the exact answers of the measurement that has just ended."""
         with self._reporting_failure("the held-out answers can't be counted"):

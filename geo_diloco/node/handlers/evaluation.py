@@ -31,6 +31,7 @@ from geo_diloco.node.handlers.archiving import ArchiveHandler
 from geo_diloco.node.handlers.audits import AuditHandler
 from geo_diloco.node.handlers.evaluation_model import EvaluationModel, ForwardInterrupted, Weights
 from geo_diloco.protocol.chain.ledger import Ledger
+from geo_diloco.protocol.chain.series import loss_curve
 from geo_diloco.protocol.effects import Audit, Evaluate, HoldWeights, KeepLearnerLoss
 from geo_diloco.protocol.events import Evaluated, EvaluationTimed
 from geo_diloco.protocol.messages import LearnerLoss, completed_rollback
@@ -64,6 +65,11 @@ class EvaluationResults:
     """What a learner has sent ahead of its loss."""
     first_evaluators: Sequence[PeerId] = ()
     """The learners that reported the first loss. Their answers from before the training follow it."""
+
+
+def _lacks_first_loss(ledger: Ledger) -> bool:
+    """Return whether the chain's losses begin only after a merge."""
+    return bool(ledger.heldout) and all(row.commits for row in loss_curve(ledger.heldout[:1], ledger.totals))
 
 
 class EvaluationHandler:
@@ -331,6 +337,8 @@ class EvaluationHandler:
                 async with model.lock:
                     await model.run(model.load, thetas)
                     await model.run(self._answers.answer_prompts, model, commit)
+                    if needs_sample and self._answers.keeps_base and _lacks_first_loss(driver.core.ledger):
+                        await model.run(self._answers.measure_base, model)
                     if needs_sample:
                         await model.run(self._answers.sample, model, commit)
         await model.run(self._answers.complete, model)

@@ -77,6 +77,7 @@ class SamplesInfo(_SampleModel):
     continues_fine_tune: bool = False
     hidden_answers_differ: bool = False  # keeps the verdict the same where the rows are left out
     scores: Annotated[list[ExactScore], Field(max_length=SCORES_MAX)] = []  # oldest first; empty if answers are long
+    base_loss: float | None = None  # measured at the end, if the chain has no loss from before training
 
     def with_scores(self, scores: list[ExactScore]) -> SamplesInfo:
         """Add scores. Of too many, the first, the highest and the newest stay."""

@@ -92,6 +92,13 @@ def test_only_a_finished_run_with_a_first_and_a_final_loss_has_a_report():
         assert report_of(status.model_copy(update=change)) is None
 
 
+def test_the_loss_of_the_base_stands_in_for_a_first_loss_that_was_never_recorded():
+    status = finished_status([2.0, 1.0, 0.5], base_loss=2.0)
+    report = report_of(status.model_copy(update={"curve": status.curve[1:]}))
+    assert report.facts == report_of(status).facts
+    assert report.verdict == "good"
+
+
 def test_the_answers_of_an_earlier_end_are_not_shown_for_an_extended_run():
     status = finished_status([2.0, 1.0, 0.5])
     earlier = finished_status([2.0, 1.0], kept=0).samples
