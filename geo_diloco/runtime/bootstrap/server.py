@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import ipaddress
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, closing
+from contextlib import asynccontextmanager
 
 from aiohttp import web
 from aiohttp.typedefs import Handler
@@ -20,6 +20,7 @@ from geo_diloco.runtime.bootstrap.relay.server import RelayServer
 from geo_diloco.runtime.discovery.addresses import WILDCARD_HOSTS, wildcard_socket
 from geo_diloco.runtime.net.limits import ConnectionLimiter, address_of, connections_max, network_of
 from geo_diloco.runtime.net.sockets import prepare
+from geo_diloco.runtime.server.listener import close_listener
 from geo_diloco.runtime.server.responses import Refusal, number, refusals, server_logger, write_response
 from geo_diloco.runtime.wire.bootstrap import BootstrapDescription, BootstrapResponse, DialOutcome, ReachabilityResult
 from geo_diloco.version import __version__
@@ -67,10 +68,13 @@ class BootstrapServer:
         assert runner.server is not None
         acceptor = RelayAcceptor(runner.server, self._relay, limit=min(CONNECTIONS_MAX, connections_max()))
         try:
-            with closing(await listen(acceptor.limiter, host, port)) as listener:
+            listener = await listen(acceptor.limiter, host, port)
+            try:
                 for each in listener.sockets:  # for cached pieces; accepted sockets inherit the options
                     prepare(each, congestion=("bbr",))
                 yield listener.sockets[0].getsockname()[1]
+            finally:
+                await close_listener(listener)
         finally:
             await acceptor.close()
             await runner.cleanup()

@@ -55,7 +55,7 @@ from geo_diloco.runtime.net.versions import VersionGate, client_release
 from geo_diloco.runtime.server.auth import Authenticator, rights_of
 from geo_diloco.runtime.server.blobs import BlobPort, BlobRoutes
 from geo_diloco.runtime.server.cache import CacheSupplier
-from geo_diloco.runtime.server.listener import open_listener
+from geo_diloco.runtime.server.listener import close_listener, open_listener
 from geo_diloco.runtime.server.queue import TransferQueue
 from geo_diloco.runtime.server.relayed import Registration
 from geo_diloco.runtime.server.responses import (
@@ -287,19 +287,19 @@ class HttpServer:
         return self._registration.status([peer for peer, link in self._links.items() if link.is_relayed])
 
     async def stop(self) -> None:
-        """Flush and close every control connection, then stop listening."""
+        """Stop listening, then flush and close every control connection."""
         if self._registration is not None:
             await self._registration.stop()
         if self._supplier is not None:
             with suppress(ValueError):  # already stopped
                 self._access.policy.listeners.remove(self._policy_changed)
             await self._supplier.close()
-        for link in list(self._all_links):
-            link.close("leaving", code=CLOSE_LEAVING)
         if self._listener is not None:
-            self._listener.close()
+            await close_listener(self._listener)
             self._acceptor.close()
             self._listener = None
+        for link in list(self._all_links):
+            link.close("leaving", code=CLOSE_LEAVING)
         if self._runner is not None:
             runner, self._runner = self._runner, None
             await runner.cleanup()

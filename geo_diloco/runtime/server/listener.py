@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from contextlib import suppress
 
 from geo_diloco.runtime.discovery.addresses import WILDCARD_HOSTS, wildcard_socket
 from geo_diloco.system.local_socket import server_socket_address, socket_name
@@ -19,3 +20,19 @@ async def open_listener(make_protocol: Callable[[], asyncio.Protocol], host: str
     if host in WILDCARD_HOSTS:
         return await loop.create_server(make_protocol, sock=wildcard_socket(port), backlog=BACKLOG)
     return await loop.create_server(make_protocol, host, port, backlog=BACKLOG)
+
+
+async def close_listener(listener: asyncio.Server) -> None:
+    """Close a listener once the connections that it has accepted have reached their protocols.
+
+    asyncio needs two iterations of the loop for that. If the listener closes in between, nobody closes the connection.
+    """
+    loop = asyncio.get_running_loop()
+    try:
+        with suppress(NotImplementedError):  # the loop of Windows has no readers
+            for each in listener.sockets:
+                loop.remove_reader(each.fileno())
+        await asyncio.sleep(0)
+        await asyncio.sleep(0)
+    finally:
+        listener.close()
