@@ -8,8 +8,9 @@ import transformers
 from tokenizers import ByteLevelBPETokenizer, Tokenizer
 
 from tests.journeys import task
+from tests.support import families
 from tests.support.families import FAMILIES, save_published
-from tests.support.prepared import prepared
+from tests.support.prepared import cached
 
 END_OF_TEXT = "<|endoftext|>"
 END_OF_TURN = "<|im_end|>"
@@ -61,7 +62,8 @@ def batch_of(examples):
 
 def model_folder(model):
     """Return the folder of a choice of model."""
-    return prepared(f"journey-model-{model.name}", lambda folder: _pretrain(model, folder))
+    code = __file__, task.__file__, families.__file__
+    return cached(f"journey-model-{model.name}", lambda folder: _pretrain(model, folder), files=code, settings=model)
 
 
 def _tokenizer(template):

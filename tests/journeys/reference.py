@@ -10,7 +10,7 @@ import torch
 import transformers
 
 from tests.journeys import models, task
-from tests.support.prepared import prepared
+from tests.support.prepared import cached
 
 ROWS_PER_STEP = 10
 WARMUP_STEPS = 5
@@ -49,7 +49,9 @@ def losses(journey, start):
         (folder / "losses.json").write_text(json.dumps(_train(journey, start)))
 
     words = "journey-reference", journey.model.name, float(journey.epochs), *kind
-    folder = prepared("-".join(map(str, words)), build)
+    files = __file__, models.__file__, task.__file__, *sorted(start.iterdir())
+    settings = journey.model, journey.model.must_learn_tokens, training.has_defaults
+    folder = cached("-".join(map(str, words)), build, files=files, settings=settings)
     return json.loads((folder / "losses.json").read_text())
 
 

@@ -30,6 +30,7 @@ import tempfile
 import threading
 import time
 import types
+import typing
 import weakref
 from pathlib import Path
 
@@ -238,12 +239,31 @@ def _load_libraries():
         importlib.import_module(name)
     conversions = importlib.import_module("transformers.conversion_mapping")
     conversions.get_checkpoint_conversion_mapping("llama")  # compiles the patterns of all families
+    _use_libraries()
+
+
+def _use_libraries():
+    """Build and run a model, since its libraries set much up at their first use. Nothing here starts a thread."""
+    import torch
+    import transformers
+
+    sizes = {"vocab_size": 8, "hidden_size": 8, "num_hidden_layers": 1, "num_attention_heads": 1}
+    config = transformers.AutoConfig.for_model("llama", intermediate_size=8, pad_token_id=0, **sizes)
+    with torch.device("meta"):
+        transformers.AutoModelForCausalLM.from_config(config)
+    tokens = torch.ones(1, 2, dtype=torch.long)
+    with torch.no_grad():
+        transformers.AutoModelForCausalLM.from_config(config)(input_ids=tokens, labels=tokens)
 
 
 def _load_package():
     """Import it, and do once what every fork would do at its first use."""
+    from pydantic import BaseModel
+
+    from geo_diloco.common import wording
+    from geo_diloco.protocol import messages
     from geo_diloco.runtime.discovery.dht import load_library
-    from geo_diloco.runtime.wire.status import RunStatus
+    from geo_diloco.runtime.wire import samples, signed, status
     from geo_diloco.tape import serialization
 
     for name in _PACKAGES:
@@ -253,9 +273,16 @@ def _load_package():
     load_library()
     for name in ("cid", "ip4"):
         importlib.import_module(f"hivemind.utils.multiaddr.codecs.{name}")
-    RunStatus.model_rebuild()
+    for module in (samples, status):
+        for _, kind in inspect.getmembers(module, inspect.isclass):
+            if BaseModel in kind.__mro__[1:]:
+                kind.model_rebuild()
+    for kind in (messages.Envelope, *typing.get_args(messages.Entry), *typing.get_args(messages.Message)):
+        signed._checks_of(kind)
+        signed._fields_to_search(kind)
     for kind in serialization._KINDS.values():
         serialization._validator(kind)
+        wording._fields_with_reasons(kind)
 
 
 def _serve(connection):
@@ -301,7 +328,8 @@ def _become(caller, request_file, namespace, *streams):
     sys.executable = _TRUE_PYTHON
     subprocess.Popen._execute_child = _execute_child
     signal.signal(signal.SIGINT, signal.default_int_handler)
-    importlib.invalidate_caches()
+    for folder in request["path"]:
+        sys.path_importer_cache.pop(folder, None)
     tempfile.tempdir = None
     sys.modules["numpy"].random.seed()
     sys.modules["torch"].default_generator.seed()

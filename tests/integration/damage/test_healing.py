@@ -7,6 +7,7 @@ import shutil
 import time
 from contextlib import ExitStack, suppress
 from dataclasses import replace
+from unittest.mock import patch
 
 import pytest
 
@@ -20,6 +21,7 @@ from geo_diloco.tools.doctor.diagnose import Prober, check_network
 from geo_diloco.tools.doctor.probes import ProbeLoop
 from tests.support import damage
 from tests.support.damage import commits_in, crash_image, run_remedy, save_snapshot, train, update_path
+from tests.support.forks import PYTHON
 from tests.support.threaded_peers import ThreadedLearner, ThreadedServer, health_of, tiny_manifest
 from tests.support.waiting import wait_until
 
@@ -65,8 +67,7 @@ class LoneRun(ExitStack):
         return found[0]
 
     def doctor(self):
-
-        with asyncio.Runner(loop_factory=ProbeLoop) as runner:
+        with patch("sys.executable", PYTHON), asyncio.Runner(loop_factory=ProbeLoop) as runner:
             prober, invite = Prober(20.0, lambda what: None), Invite.parse(self.invite)
             return runner.run(check_network(prober, invite, PeerConfig(), self.root / "none", trains=True))[0]
 
