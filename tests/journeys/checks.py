@@ -251,7 +251,7 @@ def _script_is_kept(run, status, export):
 
 def loss_is_close_to_a_plain_loops(run, export):
     journey = run.journey
-    before, plain = reference.losses(journey, run.start_folder)
+    before, plain = reference.losses(journey)
     before = min(before, task.IGNORANT_LOSS)  # a few steps teach the form, so that must not count
     loss = reference.unseen_loss(export.model, export.tokenizer, is_chat=journey.data.is_chat)
     improvement = (before - loss) / (before - plain)

@@ -16,16 +16,16 @@ ROWS_PER_STEP = 10
 WARMUP_STEPS = 5
 
 
-def load(folder, **options):
+def load(folder):
     """Load a model or an adapter in float32, with its tokenizer."""
     is_adapter = (folder / "adapter_config.json").exists()
     base = Path(peft.PeftConfig.from_pretrained(folder).base_model_name_or_path) if is_adapter else folder
     if type(transformers.AutoConfig.from_pretrained(base)) in transformers.MODEL_FOR_CAUSAL_LM_MAPPING:
         loader = peft.AutoPeftModelForCausalLM if is_adapter else transformers.AutoModelForCausalLM
-        model = loader.from_pretrained(folder, dtype=torch.float32, **options)
+        model = loader.from_pretrained(folder, dtype=torch.float32)
     else:
         model = transformers.AutoModelForImageTextToText.from_pretrained(base, dtype=torch.float32)
-        model = peft.PeftModel.from_pretrained(model, folder, **options) if is_adapter else model
+        model = peft.PeftModel.from_pretrained(model, folder) if is_adapter else model
     return model, transformers.AutoTokenizer.from_pretrained(folder)
 
 
@@ -39,10 +39,14 @@ def unseen_loss(model, tokenizer, *, is_chat):
         return float(model.eval()(**unseen_batch(tokenizer, is_chat=is_chat)).loss)
 
 
-def losses(journey, start):
-    """Return the unseen loss before and after training. `start` is the folder that `init` was given."""
+def losses(journey):
+    """Return the unseen loss before and after training.
+
+    The loop always begins with the base model, so a continued adapter gets no allowance for what it must unlearn.
+    """
+    start = models.model_folder(journey.model)
     training = journey.training
-    kind = training.is_from_scratch, training.continues_adapter, training.has_adapter
+    kind = training.is_from_scratch, training.has_adapter
     kind += journey.learning_rate, journey.data.is_chat
 
     def build(folder):
@@ -56,8 +60,6 @@ def losses(journey, start):
 
 
 def _initial_model(journey, start):
-    if journey.training.continues_adapter:
-        return load(start, is_trainable=True)
     model, tokenizer = load(start)
     if journey.training.is_from_scratch:
         model = transformers.AutoModelForCausalLM.from_config(model.config, dtype=torch.float32)
