@@ -75,6 +75,9 @@ def ended_status(run: RunId, folders: Iterable[RunDir]) -> RunStatus | None:
 
 def newest_folders(folders: Iterable[RunDir]) -> list[RunDir]:
     """Drop the folders whose chain ends before an extension that another folder has recorded."""
+    folders = list(folders)
+    if len(folders) < 2:  # reading a chain verifies every signature in it
+        return folders
     ends = [(each, *_extended_at(each)) for each in folders]
     newest = max((extended for _, extended, _ in ends), default=-1)
     return [each for each, _, last in ends if last >= newest]
