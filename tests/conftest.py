@@ -201,9 +201,9 @@ def pytest_runtest_setup() -> None:
     gc.freeze()
 
 
-@pytest.fixture(scope="session", autouse=True)
+@pytest.fixture(scope="module", autouse=True)
 def _state_home() -> Iterator[None]:
-    """Runs, demos and identities of this session go to a folder of their own."""
+    """Give each file's runs and identities a folder of their own, because `init` and `start` read all earlier runs."""
     with tempfile.TemporaryDirectory(prefix="geo-diloco-tests-") as folder, pytest.MonkeyPatch.context() as patch:
         patch.setenv("XDG_STATE_HOME", folder)
         patch.setenv("XDG_CONFIG_HOME", folder)
