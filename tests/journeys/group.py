@@ -194,8 +194,14 @@ class GroupRun(Run):
         has_voter = len(self.member_names) > 1
         self.wait_said(self.founder, "would survive this machine" if has_voter else "--detach hands it over")
         self.reach_midway()
+        if self.owner in self.learners:  # its unmerged work is lost with it
+            self.wait(lambda: self._num_credited() >= len(self.learners), "merged work of every learner")
         self.stop(self.founder, signal.SIGKILL if has_voter else signal.SIGHUP)
         self.wait_syncer(is_owner=False)
+
+    def _num_credited(self):
+        status = self.status_now()
+        return sum(each["tokens_merged"] > 0 for each in status["learners"] + status["contributors"])
 
     def _finish_without_owner(self):
         """The last member restarts while the owner is away, and the trusted one once it holds the model."""
