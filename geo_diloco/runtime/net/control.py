@@ -321,8 +321,7 @@ class ControlLink:
                     else:
                         await self._socket.send_bytes(line)
                 self._counters.control_out += len(line)
-            async with asyncio.timeout(CLOSE_S):
-                await self._socket.close(code=self._close_code, message=_truncate_reason(self.close_reason))
+            await _close(self._socket, code=self._close_code, message=_truncate_reason(self.close_reason))
         except TimeoutError:
             self.close(_TOO_SLOW)
             self._abort()
@@ -345,6 +344,13 @@ class ControlLink:
         if transport_socket is not None:
             with suppress(OSError):
                 transport_socket.shutdown(2)
+
+
+async def _close(socket: _Socket, *, code: int = aiohttp.WSCloseCode.OK, message: bytes = b"") -> None:
+    """Raises TimeoutError if the other end does not answer."""
+    socket._heartbeat = None  # that answer would make aiohttp schedule another ping, and nothing would cancel it
+    async with asyncio.timeout(CLOSE_S):
+        await socket.close(code=code, message=message)
 
 
 def new_nonce_half() -> str:
@@ -429,8 +435,7 @@ async def connect_control(
             yield link
     finally:
         with suppress(TimeoutError, aiohttp.ClientError, OSError):
-            async with asyncio.timeout(CLOSE_S):
-                await socket.close()
+            await _close(socket)
 
 
 async def check_peer_at(base_url: str, run: RunId, expected: PeerId, *, access: AccessControl | None = None) -> None:
@@ -439,8 +444,12 @@ async def check_peer_at(base_url: str, run: RunId, expected: PeerId, *, access: 
     async with make_session() as session:
         if access is not None:
             sign_requests(session, access.own)
-        async with await _dial(session, pinned(base_url, expected), own_nonce) as socket:
+        socket = await _dial(session, pinned(base_url, expected), own_nonce)
+        try:
             server = await _read_greeting(socket, address_from_url(base_url), run, own_nonce)
+        finally:
+            with suppress(TimeoutError):
+                await _close(socket)
     _check_server(server, address_from_url(base_url), expected, access)
 
 

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import aiohttp
 import pytest
@@ -74,6 +75,20 @@ def test_envelopes_and_entries_travel_both_ways(tmp_path: Path) -> None:
     it = with_server(tmp_path, talk)
     assert it.server.counters.control_in > 0
     assert it.server.counters.control_out > 0
+
+
+def test_a_closed_connection_is_not_pinged(tmp_path):
+    async def talk(it):
+        async with connect_control(it.session, it.url, ME, RUN) as link:
+            link.send(sealed(link, hello()))
+            await it.port.wait_until(lambda: bool(it.port.links))
+        await control.check_peer_at(it.url, RUN, it.identity.peer_id)
+        await it.port.wait_until(lambda: bool(it.port.ended))
+        with patch("aiohttp.http.WebSocketWriter.send_frame") as send_frame:
+            await asyncio.sleep(2 * control.HEARTBEAT_S)
+        send_frame.assert_not_called()
+
+    with_server(tmp_path, talk)
 
 
 def test_long_entries_travel_packed_both_ways(tmp_path: Path) -> None:
