@@ -204,7 +204,8 @@ def pytest_runtest_setup() -> None:
 @pytest.fixture(scope="module", autouse=True)
 def _state_home() -> Iterator[None]:
     """Give each file's runs and identities a folder of their own, because `init` and `start` read all earlier runs."""
-    with tempfile.TemporaryDirectory(prefix="geo-diloco-tests-") as folder, pytest.MonkeyPatch.context() as patch:
+    home = tempfile.TemporaryDirectory(prefix="geo-diloco-tests-", ignore_cleanup_errors=True)
+    with home as folder, pytest.MonkeyPatch.context() as patch:
         patch.setenv("XDG_STATE_HOME", folder)
         patch.setenv("XDG_CONFIG_HOME", folder)
         yield
