@@ -576,8 +576,8 @@ class OpenRounds:
         """
         if self.rules.script is not None:
             return False
-        is_fine_tune = self.rules.adaptive is not None and self.rules.adaptive.eta is not None
-        return is_fine_tune or len(self._ledger.contributors.keys() | set(self._membership.live_peers())) <= 1
+        plans_eta = self.rules.adaptive is not None and self.rules.adaptive.eta is not None
+        return plans_eta or len(self._ledger.contributors.keys() | set(self._membership.live_peers())) <= 1
 
     # -- merging --------------------------------------------------------------------------------------------------
 

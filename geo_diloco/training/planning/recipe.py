@@ -63,6 +63,8 @@ MUON_PARAMETERS_MAX = 1_000_000
 SHORT_RUN_STEPS = 1000
 SHORT_RUN_RATE_FACTOR = 5 / 3
 """With Muon, a run of fewer steps per learner starts at a higher rate, which makes up for its decay to zero."""
+SHORT_RUN_SETTINGS = ("batch_size", "warmup_steps", "merge", "eta")
+"""What adapts in a run from scratch that is planned for one learner, and has too few steps to share."""
 FRAGMENT_PARAMETERS = 1_000_000
 """A model gets one fragment for this many trained parameters, because every round has a fixed cost for each learner."""
 INTERVAL_MAX = 500
@@ -141,16 +143,23 @@ class Recipe:
         return self.manifest.model.pretrained is not None and not self.manifest.model.from_scratch
 
     def adaptive_manifest(self) -> RunManifest:
-        """Return the manifest with what adapts: H, the codecs, and a fine-tune's steps, rates and budget."""
+        """Return the manifest with what adapts: H and the codecs to the links, and `_fleet_settings`."""
         manifest = self.manifest
-        if not self.is_fine_tune:
-            return replace(manifest, adaptive=_link_settings(manifest))
-        values = {name: getattr(getattr(manifest, section), name) for name, section in ADAPTIVE_SECTIONS.items()}
-        if self.has_own_budget:
-            del values["tokens"]
-        if self.has_own_rate:
-            del values["learning_rate"]
+        sections = {name: getattr(manifest, ADAPTIVE_SECTIONS[name]) for name in self._fleet_settings()}
+        values = {name: getattr(section, name) for name, section in sections.items()}
         return replace(manifest, adaptive=replace(_link_settings(manifest), **values))
+
+    def _fleet_settings(self) -> set[str]:
+        """Name the settings that the run fits to its learners."""
+        if not self.is_fine_tune:
+            has_few_steps = self.learners == 1 and self.steps_per_learner < STEPS_ENOUGH
+            return set(SHORT_RUN_SETTINGS) if has_few_steps else set()
+        names = set(ADAPTIVE_SECTIONS)
+        if self.has_own_budget:
+            names.remove("tokens")
+        if self.has_own_rate:
+            names.remove("learning_rate")
+        return names
 
     @property
     def steps_per_learner(self) -> int:

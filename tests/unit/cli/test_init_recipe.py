@@ -20,6 +20,7 @@ from geo_diloco.training.models.builder import build_model
 from geo_diloco.training.models.pretrained import prepare_model
 from geo_diloco.training.planning.presets import demo_model_config
 from geo_diloco.training.planning.recipe import Recipe, RecipeOptions, choose_settings, make_recipe, to_toml
+from geo_diloco.tuning.fitting import fitted, manifest_plan
 from tests.support.model_folders import save_folder
 
 CORPUS = 'my "corpus" \U0001f30a.txt'
@@ -55,11 +56,21 @@ def test_only_private_runs_need_an_invite(flags):
 
 
 def test_every_run_may_change_its_codecs_and_a_fine_tune_its_steps():
-    from_scratch = init("--data", CORPUS)[0].adaptive
+    from_scratch = init("--data", CORPUS, "--epochs", "20")[0].adaptive
     assert set(from_scratch.names()) == {"interval_steps", "codec_up", "codec_down"}
     fine_tune = init("--model", "tiny", "--data", CORPUS)[0].adaptive
     assert {"interval_steps", "batch_size"} <= set(fine_tune.names())
     assert (fine_tune.codec_up, fine_tune.codec_down) == ("int4", "int4")
+
+
+def test_a_short_run_from_scratch_fits_its_learners_unless_it_was_planned_for_them():
+    rules = init("--data", CORPUS)[0].rules()
+    alone = manifest_plan(rules)
+    assert fitted(rules, {"one": 1.0}, alone, is_sticky=False) == alone
+    plan = fitted(rules, dict.fromkeys("abcd", 1.0), alone, is_sticky=False)
+    assert plan.batch_size == rules.adaptive.batch_size // 4
+    assert (plan.merge, plan.eta, plan.learning_rate) == ("mean", 0.871, alone.learning_rate)
+    assert init("--data", CORPUS, "--learners", "4")[0].adaptive.is_links_only
 
 
 def test_either_flag_works_alone_and_no_weights_are_read() -> None:
