@@ -12,7 +12,6 @@ import asyncio
 import concurrent.futures
 import sys
 import threading
-import time
 from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 
@@ -73,10 +72,10 @@ class NodeThread:
         """Run a coroutine on the loop and block until it returns.
 
         `check` is polled meanwhile; if it raises, the coroutine is cancelled. A timeout raises SlowError, whose message
-        names the action `doing`.
+        names the action `doing`. It counts polls, so the time for which the process is suspended is left out.
         """
         future = self.submit(coroutine)
-        deadline = None if timeout_s is None else time.monotonic() + timeout_s
+        waited_s = 0.0
         try:
             while True:
                 try:
@@ -85,7 +84,8 @@ class NodeThread:
                     if future.done():  # it has just finished, or raised TimeoutError itself
                         return future.result()
                 check()
-                if deadline is not None and time.monotonic() > deadline:
+                waited_s += POLL_S
+                if timeout_s is not None and waited_s > timeout_s:
                     raise SlowError(
                         f"this peer did not {doing} within {timeout_s:g} s: this machine, or the disk with its folder, "
                         "is very busy"

@@ -67,13 +67,15 @@ class RankRelay:
 
     def fetch_status(self) -> dict[str, Any]:
         """Ask rank 0 for the peer's status."""
-        deadline = time.monotonic() + STATUS_WAIT_S
+        poll_s = POLL_S / 4
+        waited_s = 0.0  # a clock would also count the time for which the process is suspended
         with rank_failures():
             ticket = self._store.add("status/asked", 1)
             while int(self._store.get("status/answered")) < ticket:
-                if time.monotonic() > deadline:
+                if waited_s > STATUS_WAIT_S:
                     raise SlowError(f"rank 0 sent no status within {STATUS_WAIT_S:.0f} s; see its output")
-                time.sleep(POLL_S / 4)
+                time.sleep(poll_s)
+                waited_s += poll_s
             return dict(json.loads(self._store.get("status")))
 
     def close(self) -> None:

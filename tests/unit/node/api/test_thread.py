@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
+import threading
+import time
 from collections.abc import Iterator
 
 import pytest
@@ -52,6 +54,20 @@ def test_a_timeout_of_the_coroutine_is_raised(thread: NodeThread) -> None:
 def test_time_that_is_up_is_a_timeout(thread: NodeThread) -> None:
     with pytest.raises(TimeoutError):
         thread.wait(asyncio.sleep(60), timeout_s=0.05)
+
+
+def test_a_suspension_is_no_timeout(thread: NodeThread) -> None:
+    is_awake = threading.Event()
+
+    async def answer_when_awake() -> bool:
+        return is_awake.wait()
+
+    def suspend() -> None:
+        time.sleep(0.3)
+        is_awake.set()
+        thread.call(int)  # the loop has answered
+
+    assert thread.wait(answer_when_awake(), check=suspend, timeout_s=0.25)
 
 
 def test_who_waits_too_long_reads_what_for(thread: NodeThread) -> None:
