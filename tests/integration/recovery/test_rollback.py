@@ -41,12 +41,14 @@ class Trainer:
         self.learner = peer.learner(self.model, self.optimizer)
         self._batches = iter(peer.data())
 
-    def train(self, until: Callable[[], object], sign: float = 1.0) -> None:
+    def train(self, until: Callable[[], object], sign: float = 1.0, floor: float = 0.0) -> None:
+        """Descend, or ascend with a negative `sign`. Below `floor`, the direction is reversed."""
         deadline = time.monotonic() + LIMIT_S
         while not until():
             assert time.monotonic() < deadline
             batch = next(self._batches)
-            (sign * self.model(input_ids=batch, labels=batch).loss).backward()
+            loss = self.model(input_ids=batch, labels=batch).loss
+            (sign * (loss - floor).abs()).backward()
             self.optimizer.step()
             self.optimizer.zero_grad()
             self.learner.step(batch.numel())
@@ -94,7 +96,10 @@ def test_a_spoiled_run_continues_from_its_best_snapshot(tmp_path: Path) -> None:
     folder = tmp_path / "founder"
     with found(tmp_path, keep_contributions=True) as founder, join(founder.invite, tmp_path / "learner") as peer:
         trainer = Trainer(peer)
-        trainer.train(lambda: best(folder)["snapshot"] >= 6)
+        # This model soon ends at a loss of 3.7, and after that only chance would give a better snapshot.
+        trainer.optimizer.param_groups[0]["lr"] = 0.003
+        trainer.train(lambda: best(folder)["snapshot"] >= 6, floor=4.5)
+        trainer.optimizer.param_groups[0]["lr"] = 0.02
         # A small rise can come from noise, and be gone at the next measurement.
         trainer.train(lambda: founder.status()["heldout"][-1][1] > best(folder)["heldout_loss"] + 1, sign=-1)
         wait_until(lambda: "geo-diloco rollback" in (folder / "log.jsonl").read_text(), "the warning in the log")
