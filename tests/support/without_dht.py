@@ -4,6 +4,6 @@ import pytest
 
 
 @pytest.fixture(autouse=True)
-def without_dht(monkeypatch):
-    """Do what `direct_peers` does, for child processes too. It applies to every test of a module that imports it."""
+def without_dht(monkeypatch, direct_peers):
+    """Extend `direct_peers` to commands, which read the environment. It applies to the importing module."""
     monkeypatch.setenv("GEO_DILOCO_DHT_HOST", "none")
