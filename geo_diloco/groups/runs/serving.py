@@ -19,7 +19,8 @@ from geo_diloco.groups.host import GroupHost
 from geo_diloco.groups.runs.crew import GroupCrew, OwnLearner
 from geo_diloco.groups.runs.pending import PendingRun, record_group
 from geo_diloco.groups.runs.progress import MachineProgress, RunProgress, is_trained, training_progress
-from geo_diloco.groups.runs.succession import Succession, adopt_report, check_has_model
+from geo_diloco.groups.runs.report import adopt_report
+from geo_diloco.groups.runs.succession import Succession, check_has_model
 from geo_diloco.manifest import RunManifest
 from geo_diloco.node.folder.rundir import RunDir, read_manifest
 from geo_diloco.runtime.wire.group import GroupStage, MemberState

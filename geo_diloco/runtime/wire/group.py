@@ -164,6 +164,8 @@ class CheckIn(_GroupMessage):
     """The run that the states refer to."""
     has_seen_end: bool = False
     standby: _Word = StandbyState.UNABLE
+    standby_obstacle: Annotated[str, Field(max_length=DETAIL_CHARACTERS_MAX)] = ""
+    """Why it can't or won't stand by, and what its user can do. These words follow the member's name."""
     has_address: bool = False
     """Whether its standby needs no relay from the owner."""
     kept: Annotated[dict[_Run, bool], Field(max_length=AWAITED_MAX)] = {}
