@@ -15,6 +15,8 @@ RELEASE_050 = "e0f6b37b"
 RELEASE_060 = "c32b5bb6"
 RELEASE_012 = "b96b66f7"
 """0.12.0, the first release with groups."""
+RELEASE_013 = "da1106c0"
+"""0.13.0, the first release with trusted members."""
 
 
 def released_code(commit):
