@@ -96,7 +96,7 @@ class GroupMember:
         self._owner_heard_at = -ABSENT_S
         """When the owner last spoke of `_run`."""
         self._disk_checked_at = -DISK_EVERY_S
-        self._kept = membership.kept_runs()
+        self._kept = membership.reported_runs()
         self._run = self._ongoing.announcement.run if self._ongoing else ""
         self._kept_bytes = membership.kept_bytes(without=self._run)
         self._crashes = 0
@@ -148,7 +148,7 @@ class GroupMember:
 
     def hear(self, announcement: Announcement) -> None:
         if announcement.awaited != self._membership.awaited:
-            self._membership.awaited = announcement.awaited
+            self._membership.set_awaited(announcement.awaited)
             self._disk_checked_at = -DISK_EVERY_S
         ongoing = self._ongoing
         is_silent_on_run = not announcement.run or announcement.stage == GroupStage.CLOSED
@@ -381,7 +381,7 @@ class GroupMember:
             self._disk_checked_at = time.monotonic()
             self._make_room(announced)
         if is_due or self._standby.run:
-            self._kept = self._membership.kept_runs()
+            self._kept = self._membership.reported_runs()
         if self._standby.waiting_result and self._standby.waiting_result not in self._kept:
             self._standby.waiting_result = ""
             self._say("the model that waited here is deleted")

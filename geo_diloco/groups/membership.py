@@ -29,6 +29,8 @@ ABANDONED_S = 86400.0
 KEPT_DAYS = 14
 """How long a standby's state, and with it a finished run's model, waits for the owner."""
 _END_FILE = "complete"
+_SETTLED_FILE = "settled"
+"""Marks a standby's state that the owner no longer awaits."""
 _RUN_PREFIX = "group-run-"
 _INVITE_FILE = "group-invite.txt"
 
@@ -134,16 +136,27 @@ class MemberFolder:
     def kept_runs(self) -> dict[str, bool]:
         """Return the runs of which a standby's state is here, and whether each is complete."""
         standbys = {_run_of(each): RunDir(each / STANDBY_FOLDER) for each in self._run_folders()}
-        kept = [(run, (each.root / _END_FILE).exists()) for run, each in standbys.items() if each.joined.exists()]
-        return dict(kept[:AWAITED_MAX])
+        return {run: (each.root / _END_FILE).exists() for run, each in standbys.items() if each.joined.exists()}
+
+    def waiting_runs(self) -> dict[str, bool]:
+        """Return those of `kept_runs` that the owner may still lack. It needs no running member."""
+        kept = self.kept_runs()
+        return {run: kept[run] for run in kept if not (self.standby_folder(run) / _SETTLED_FILE).exists()}
+
+    def reported_runs(self) -> dict[str, bool]:
+        """Return as many of `kept_runs` as a check-in takes: first the awaited ones, and of those the complete."""
+        kept = self.kept_runs()
+        runs = sorted(kept, key=lambda run: (self.is_awaited(run), kept[run]), reverse=True)
+        return {run: kept[run] for run in runs[:AWAITED_MAX]}
 
     def mark_complete(self, run: str, *, is_complete: bool = True) -> None:
-        mark = self.standby_folder(run) / _END_FILE
-        with suppress(OSError):
-            if is_complete:
-                mark.touch()
-            else:
-                mark.unlink()
+        _set_mark(self.standby_folder(run) / _END_FILE, is_set=is_complete)
+
+    def set_awaited(self, runs: Collection[str]) -> None:
+        """Take the owner's word on which runs it awaits, and note it for other processes."""
+        self.awaited = runs
+        for run in self.kept_runs():
+            _set_mark(self.standby_folder(run) / _SETTLED_FILE, is_set=run not in runs)
 
     def kept_bytes(self, *, without: str) -> int:
         return sum(RunDir(self.standby_folder(run)).num_bytes() for run in self.kept_runs() if run != without)
@@ -200,6 +213,14 @@ def _add_contacts(announcement: Announcement) -> None:
     with suppress(OSError, RemoteProtocolError):
         path.parent.mkdir(parents=True, exist_ok=True)
         write_contacts(path, Contacts(tuple(announcement.standbys)).before(read_contacts(path)))
+
+
+def _set_mark(mark: Path, *, is_set: bool) -> None:
+    with suppress(OSError):
+        if is_set:
+            mark.touch(exist_ok=False)  # its time counts towards the run's age
+        else:
+            mark.unlink()
 
 
 def _run_of(folder: Path) -> str:

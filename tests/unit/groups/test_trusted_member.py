@@ -8,14 +8,14 @@ import pytest
 from geo_diloco.config import default_root
 from geo_diloco.errors import GeoDilocoError
 from geo_diloco.groups import member as member_module
-from geo_diloco.groups.membership import BASES_BYTES, KEPT_DAYS
+from geo_diloco.groups.membership import BASES_BYTES, KEPT_DAYS, MemberFolder
 from geo_diloco.groups.process import LearnerOutcome
 from geo_diloco.groups.standby import ATTEMPTS
 from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.runtime.discovery.contacts import read_contacts
-from geo_diloco.runtime.wire.group import GroupStage, MemberState, StandbyState
+from geo_diloco.runtime.wire.group import AWAITED_MAX, GroupStage, MemberState, StandbyState
 from geo_diloco.runtime.wire.status import RunStatus
-from tests.support.scripted_member import Bench, run_id
+from tests.support.scripted_member import INVITE, Bench, run_id
 
 RUN = run_id(1)
 RELAY = "relay://" + "s" * 16 + "@192.0.2.1:31331"
@@ -204,3 +204,29 @@ def test_a_waiting_result_counts_towards_the_disk_limit(start, lose_owner, monke
     (bench.root / f"group-run-{RUN}/standby/chain.jsonl").write_bytes(bytes(10**6))
     bench.tell(GroupStage.TRAINING, run=2, awaited=[RUN])
     assert bench.learners[-1].order.settings["max_disk"] == 9 * 10**6
+
+
+def test_another_process_sees_which_runs_wait_for_the_owner(start, lose_owner, monkeypatch):
+    bench = start()
+    other = MemberFolder(INVITE, bench.root)
+    bench.tell(GroupStage.TRAINING, **TRUSTED)
+    assert other.waiting_runs() == {RUN: False}
+    bench.tell(GroupStage.CLOSED, **TRUSTED | {"ongoing": "", "awaited": []})
+    assert other.kept_runs() == {RUN: False}
+    assert other.waiting_runs() == {}
+    finish_alone(bench, lose_owner, monkeypatch)
+    assert other.waiting_runs() == {RUN: True}
+
+
+def test_a_result_is_reported_however_many_other_runs_are_kept(start):
+    bench = start()
+    membership = MemberFolder(INVITE, bench.root)
+    runs = [run_id(number) for number in range(1, AWAITED_MAX + 2)]
+    for run in runs:
+        membership.standby_folder(run).mkdir(parents=True)
+        RunDir(membership.standby_folder(run)).joined.touch()
+    membership.mark_complete(runs[-1])
+    bench.tell(GroupStage.CLOSED, run=0, awaited=runs[-1:])
+    kept = bench.member.report()["kept"]
+    assert len(kept) == AWAITED_MAX
+    assert kept[runs[-1]]
