@@ -3,6 +3,7 @@
     python -m benchmarks.fleet.report
 
 A row has the mean of an arm's seeds. It is compared with the mean of one machine with default flags.
+It names its version unless that is the newest in the results.
 """
 
 from __future__ import annotations
@@ -15,11 +16,9 @@ from statistics import fmean
 from typing import Any
 
 from benchmarks.fleet.jobs import JOBS
-from geo_diloco.version import __version__
 
 RESULTS = Path(__file__).with_name("results.jsonl")
 _REMARKS = {
-    "version": (__version__, "version {}"),
     "rate": (1, "rate x{:g}"),
     "outage": (0, "link down for {:g} s"),
     "sleep": (0, "asleep for {:g} s"),
@@ -31,8 +30,13 @@ _REMARKS = {
 Result = dict[str, Any]
 
 
-def label_of(result: Result) -> str:
-    remarks = (text.format(result[name]) for name, (usual, text) in _REMARKS.items() if result[name] != usual)
+def newest_version(results: list[Result]) -> str:
+    return max((each["version"] for each in results), key=lambda version: [*map(int, version.split("."))])
+
+
+def label_of(result: Result, version: str) -> str:
+    settings = {"version": (version, "version {}")} | _REMARKS
+    remarks = (text.format(result[name]) for name, (usual, text) in settings.items() if result[name] != usual)
     return ", ".join([str(result["learners"]), *remarks])
 
 
@@ -40,7 +44,7 @@ def mean_of(runs: list[Result], name: str) -> float:
     return fmean(each[name] for each in runs)
 
 
-def row_of(runs: list[Result], alone: list[Result]) -> list[str]:
+def row_of(label: str, runs: list[Result], alone: list[Result]) -> list[str]:
     job = runs[0]["job"]
     quality = f"{mean_of(runs, 'loss'):.3f}"
     difference = f"{mean_of(runs, 'loss') / mean_of(alone, 'loss') - 1:+.1%}"
@@ -49,16 +53,21 @@ def row_of(runs: list[Result], alone: list[Result]) -> list[str]:
         difference = f"{100 * (mean_of(runs, 'exact') - mean_of(alone, 'exact')):+.1f}"
     speed_ups = sorted(mean_of(alone, "seconds") / each["seconds"] for each in runs)
     speed_up = " to ".join(dict.fromkeys(f"{each:.1f}" for each in (speed_ups[0], speed_ups[-1])))
-    cells = [job, label_of(runs[0]), str(len(runs)), quality, "" if runs is alone else difference]
+    cells = [job, label, str(len(runs)), quality, "" if runs is alone else difference]
     cells += [f"{mean_of(runs, 'token_factor'):.2f}", f"{mean_of(runs, 'seconds'):,.0f}"]
     return [*cells, speed_up if runs[0]["learners"] > 1 else ""]
 
 
 def table(results: list[Result]) -> list[str]:
     arms: dict[tuple[str, str], list[Result]] = defaultdict(list)
-    for each in sorted(results, key=lambda each: (list(JOBS).index(each["job"]), each["learners"], label_of(each))):
-        arms[each["job"], label_of(each)].append(each)
-    rows = [row_of(runs, arms[job, "1"]) for (job, _), runs in arms.items()]
+    version = newest_version(results)
+
+    def place_of(result: Result) -> tuple[int, int, str]:
+        return list(JOBS).index(result["job"]), result["learners"], label_of(result, version)
+
+    for each in sorted(results, key=place_of):
+        arms[each["job"], label_of(each, version)].append(each)
+    rows = [row_of(label, runs, arms[job, "1"]) for (job, label), runs in arms.items()]
     heading = "| Job | Machines | Seeds | Exact, or loss | Against one machine | Tokens | Seconds | Speed-up |"
     return [heading, "|---|---|--:|--:|--:|--:|--:|--:|", *(f"| {' | '.join(row)} |" for row in rows)]
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 import shlex
 from collections.abc import Iterator
@@ -11,6 +12,7 @@ import typer
 
 import geo_diloco
 import geo_diloco.node
+from benchmarks.fleet import report
 from geo_diloco.cli.app import app
 
 CODE = re.compile(r"^```.*?^```|``.+?``|`[^`\n]+`", re.M | re.S)
@@ -102,6 +104,15 @@ def test_the_api_reference_lists_every_public_name(repository: Path) -> None:
     page = (repository / "docs/reference/api.md").read_text("utf-8")
     listed = re.findall(r"^::: geo_diloco(?:\.node)?\.(\w+)$", page, re.M)
     assert sorted(listed) == sorted({*geo_diloco.__all__, *geo_diloco.node.__all__})
+
+
+def test_the_fleets_table_and_its_label_are_those_of_the_stored_results() -> None:
+    """Raising the package's version must not change them."""
+    results = [json.loads(line) for line in report.RESULTS.read_text("utf-8").splitlines()]
+    page = report.RESULTS.with_name("README.md").read_text("utf-8")
+    above, table, _ = page.partition("\n".join(report.table(results)))
+    assert table
+    assert re.findall(r"\*Measured with version (\S+)\.\*", above) == [report.newest_version(results)]
 
 
 def test_the_manual_is_outside_the_package(repository: Path, tracked: list[Path]) -> None:
