@@ -12,6 +12,7 @@ import typer
 from typer.testing import CliRunner
 
 import geo_diloco
+import geo_diloco.node
 from geo_diloco.cli.app import app
 
 PUBLIC_NAMES = [
@@ -27,6 +28,20 @@ PUBLIC_NAMES = [
     "load_manifest",
     "model_factory",
 ]
+NODE_NAMES = [
+    *("Founder", "FounderInfo", "Peer", "amend", "export", "extend", "fetch_status", "folder_status", "found"),
+    *("hand_over", "join", "list_snapshots", "reform", "replay", "restore", "rollback"),
+    *("run_follower", "run_founder", "run_standby"),
+]
+RELEASED_SETTINGS = {
+    *("activation_checkpointing", "allow_private_urls", "announce", "backup", "backup_every", "bootstraps", "compile"),
+    *("congestion", "contacts", "data_cache", "data_dir", "device", "dht_announce", "dht_host", "dht_port", "dtype"),
+    *("elector", "host", "hours", "keep_contributions", "keep_history", "leave_within", "log_level", "max_disk"),
+    *("max_down", "max_memory", "max_up", "metrics", "micro_batch", "mirror", "name", "pace_ms", "parallel"),
+    *("pause_on_battery", "port", "port_mapping", "quantize_base", "quota", "relay", "resource_check", "run_dir"),
+    *("save_every_s", "threads", "volunteer", "when_idle"),
+}
+"""Users' files and environments have these keys, and so do the files that `--at-login` has written."""
 
 PEER_FLAGS = [
     *("--dashboard", "--dashboard-listen"),
@@ -194,6 +209,43 @@ GROUP = {
     "remove": ["--json"],
     "leave": [],
 }
+ARGUMENTS = {
+    "finetune": "MODEL DATA...",
+    "chat": "[MODEL]",
+    "evaluate": "MODEL FILE",
+    "group create": "NAME",
+    "group members": "[NAME]",
+    "group trust": "NAME MEMBERS...",
+    "group remove": "NAME [MEMBER]",
+    "group leave": "[NAME]",
+    "relay": "HOST",
+    "init": "[PATH]",
+    "preview": "MANIFEST",
+    "start": "SOURCE",
+    "restore": "URL",
+    "replay": "TAPE",
+    **dict.fromkeys(["demo", "bootstrap", "runs"], ""),
+    **dict.fromkeys(["join", "doctor"], "[INVITE]"),
+    **dict.fromkeys(["pause", "resume", "leave", "amend", "finish", "extend"], "[RUN]"),
+    **dict.fromkeys(["dashboard", "status", "tensorboard"], "[RUN]"),
+    **dict.fromkeys(["remove", "reform"], "RUN"),
+    **dict.fromkeys(["handover", "export", "snapshots", "rollback"], "[RUN_DIR]"),
+    **dict.fromkeys(["invite", "rotate-token", "access"], "RUN_DIR"),
+    **dict.fromkeys(["revoke", "pardon"], "RUN_DIR TARGET"),
+}
+LEARNER_NEGATIONS = {"--no-volunteer", "--no-activation-checkpointing", "--no-quantize-base", "--no-compile"}
+PEER_NEGATIONS = {
+    *("--no-resource-check", "--no-port-mapping", "--no-mirror", "--no-keep-contributions", "--no-keep-history"),
+}
+RELEASED_NEGATIONS = {
+    "finetune": {*LEARNER_NEGATIONS, "--no-lora", "--no-resource-check"},
+    "start": PEER_NEGATIONS,
+    "join": {*LEARNER_NEGATIONS, *PEER_NEGATIONS, "--no-when-idle", "--no-pause-on-battery", "--no-elector"},
+    "bootstrap": {"--no-port-mapping"},
+    "amend": {"--no-wait"},
+    "restore": {"--skip-revoked"},
+}
+RELEASED_NEGATIONS["doctor"] = RELEASED_NEGATIONS["join"]
 SIMULATE_TRAIN = sorted(
     [
         *("--arm", "--model", "--learners", "--speeds", "--step-ms", "--up", "--down", "--delay-ms"),
@@ -210,6 +262,11 @@ def _group() -> Any:
 
 def test_public_names_are_these() -> None:
     assert geo_diloco.__all__ == PUBLIC_NAMES
+    assert geo_diloco.node.__all__ == NODE_NAMES
+
+
+def test_every_released_setting_is_still_there() -> None:
+    assert geo_diloco.PeerConfig.model_fields.keys() >= RELEASED_SETTINGS
 
 
 @pytest.mark.parametrize("name", PUBLIC_NAMES)
@@ -251,6 +308,27 @@ def test_flags_of_the_simulators_are_these(simulator: str, flags: list[str]) -> 
 def test_the_commands_of_a_group_are_these() -> None:
     commands = _group().get_command(None, "group").commands
     assert {name: _flags(each) for name, each in commands.items()} == GROUP
+
+
+def _arguments(command: Any) -> str:
+    words = []
+    for each in command.params:
+        if each.param_type_name == "argument":
+            word = each.name.upper() + "..." * (each.nargs == -1)
+            words.append(word if each.required else f"[{word}]")
+    return " ".join(words)
+
+
+def test_the_arguments_of_each_command_are_these() -> None:
+    commands = {name: _group().get_command(None, name) for name in COMMANDS if name not in ("bench", "simulate")}
+    commands |= {f"group {name}": each for name, each in commands.pop("group").commands.items()}
+    assert {name: _arguments(each) for name, each in commands.items()} == ARGUMENTS
+
+
+@pytest.mark.parametrize("command", RELEASED_NEGATIONS)
+def test_every_released_negation_of_a_flag_is_still_there(command: str) -> None:
+    parameters = _group().get_command(None, command).params
+    assert {option for each in parameters for option in each.secondary_opts} >= RELEASED_NEGATIONS[command]
 
 
 @pytest.mark.parametrize("command", list(COMMANDS))
