@@ -74,7 +74,7 @@ class MachineSettings(_Model):
     volunteer: bool = _sharing(
         False,
         "Run at low priority with limits that suit a personal machine. Other flags override its choices.",
-        scope="learner",
+        scope="both",
     )
     hours: str = _sharing(
         "",

@@ -155,9 +155,9 @@ def _stand_by(config: PeerConfig, orders: BinaryIO, report: Report) -> None:
     report("ended", is_finished=was_finished)
 
 
-def _check_run(download_limit: int | None, manifest: RunManifest) -> None:
+def _check_run(download_limit: int | None, manifest: RunManifest, corpus_bytes: int = 0) -> None:
     check_is_built_in(manifest)
-    size = sum(each.size for each in manifest.assets)
+    size = corpus_bytes + sum(each.size for each in manifest.assets)
     if download_limit is not None and size > download_limit:
         need, allowed = compared_sizes(size, download_limit)
         raise DiskShortageError(

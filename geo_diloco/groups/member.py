@@ -31,11 +31,12 @@ from geo_diloco.groups.client import GroupClient, ask_standbys
 from geo_diloco.groups.membership import ABANDONED_S, MemberFolder, OngoingRun
 from geo_diloco.groups.process import JoinOrder, LearnerOutcome, PeerProcess
 from geo_diloco.groups.site import TorchrunNode, start_learners
-from geo_diloco.groups.standby import MemberStandby
+from geo_diloco.groups.standby import LIMITS, MemberStandby
 from geo_diloco.node.api.sidecar import learner_settings
 from geo_diloco.node.api.signals import StopSignals
 from geo_diloco.node.control.channel import MANUAL_PAUSE, MEMBER_ROLE, CommandServer, PeerState
 from geo_diloco.node.control.commands import send_command
+from geo_diloco.node.control.volunteer import volunteer_limits
 from geo_diloco.node.folder.rundir import RunDir, hold, is_held
 from geo_diloco.runtime.net.client import make_session
 from geo_diloco.runtime.wire.group import DETAIL_CHARACTERS_MAX, FORMAT, Announcement, GroupStage, MemberState
@@ -57,7 +58,6 @@ ATTEMPTS = 3
 DISK_EVERY_S = 5.0
 TICK_S = 0.1
 _HAS_RUN = (GroupStage.GATHERING, GroupStage.TRAINING)
-_LIMITS = ("max_memory", "max_disk", "max_up", "max_down")
 _FINAL_FAILURES = (UserError, RefusedError, LayoutError)
 _TOLD_TO_OWNER: dict[type, str] = {
     DiskShortageError: "it needs more disk space than this machine has free, or than its --max-disk allows",
@@ -82,7 +82,10 @@ class GroupMember:
     ) -> None:
         """With `node`, the ranks of its job are this member's learner."""
         self._membership = membership
-        self._config = config.model_copy(update={"run_dir": None, "name": member_name(config)})
+        self._given = config
+        limits = volunteer_limits(config, membership.disk_space())
+        self._config = config.model_copy(update=limits | {"run_dir": None, "name": member_name(config)})
+        """Its limits are for all of this machine's processes together."""
         self._node = node
         self._hours = Hours.parse(config.hours) if config.hours else None
         self._say = say
@@ -98,7 +101,6 @@ class GroupMember:
         self._disk_checked_at = -DISK_EVERY_S
         self._kept = membership.reported_runs()
         self._run = self._ongoing.announcement.run if self._ongoing else ""
-        self._kept_bytes = membership.kept_bytes(without=self._run)
         self._crashes = 0
         self._is_done = self._has_seen_end
         """Whether this member has finished or skipped `_run`."""
@@ -125,6 +127,12 @@ class GroupMember:
     def _has_seen_end(self) -> bool:
         return self._ongoing is not None and self._ongoing.has_seen_end
 
+    @property
+    def _keeps_run(self) -> bool:
+        """Whether a standby's state is here of this member's run, or of the one that it is about to turn to."""
+        announced_run = self._announced.run if self._announced else ""
+        return any(self._membership.is_kept(run) for run in (self._run, announced_run))
+
     def report(self) -> dict[str, Any]:
         """Return the fields of `CheckIn` that change."""
         state, detail = self._state()
@@ -133,7 +141,8 @@ class GroupMember:
             "detail": detail[:DETAIL_CHARACTERS_MAX],
             "run": self._run,
             "has_seen_end": self._has_seen_end,
-            "standby": self._standby.state,
+            "standby": self._standby.state(keeps_run=self._keeps_run),
+            "standby_obstacle": self._standby.obstacle,
             "kept": self._kept,
         }
 
@@ -210,7 +219,7 @@ class GroupMember:
             learner = self._learner
             self._learner = None
             self._take_outcome(learner, outcome)
-        self._standby.poll()
+        self._standby.poll(self._run)
         announced = self._announced
         if announced is not None and announced.run not in ("", self._run):
             self._turn_to(announced)
@@ -235,7 +244,6 @@ class GroupMember:
             self._run = announced.run
             self._try_again()
             self._membership.remove_runs(keep=announced.run)
-            self._kept_bytes = self._membership.kept_bytes(without=announced.run)
             self._disk_checked_at = -DISK_EVERY_S
             if announced.needs_format > FORMAT:
                 self._skip("it needs a newer release of geo-diloco on this machine")
@@ -283,10 +291,13 @@ class GroupMember:
             return
         folder = self._membership.run_folder(self._run)
         if not learner.run and not is_held(folder):  # the learner of a member that was killed may still be leaving
-            settings = {"contacts": announced.standbys, "max_disk": self._within_disk(config).max_disk or None}
-            limit = None if config.max_disk else self._membership.default_limit()
             order = JoinOrder(
-                invite=announced.invite, run_dir=folder, keeps_bases=True, settings=settings, download_limit=limit
+                invite=announced.invite,
+                run_dir=folder,
+                keeps_bases=True,
+                download_limit=None if self._given.max_disk else self._membership.default_limit(),
+                base_bytes=sum(announced.bases.values()),
+                settings={"contacts": announced.standbys, "max_disk": self._disk_share(config, announced)},
             )
             learner.join(self._run, order)
             self.tell(f"{announced.title}: loading")
@@ -299,28 +310,38 @@ class GroupMember:
         """A learner opens no port. It may vote, since the roster has at most one seat for each machine."""
         config = self._config
         shares = learner_settings(config) if self._standby.can_serve(announced) else config
-        limits = {name: getattr(shares, name) for name in _LIMITS if getattr(config, name)}
+        limits = {name: getattr(shares, name) for name in LIMITS if getattr(config, name)}
+        if self._node is not None and config.max_memory:  # each rank applies it to itself
+            limits["max_memory"] = max(LIMIT_MIN, shares.max_memory // self._node.local_size)
         return config.model_copy(update=limits | {"relay": "", "announce": ""})
 
-    def _within_disk(self, config: PeerConfig) -> PeerConfig:
-        """Results that wait for the owner count towards the limit."""
+    def _disk_share(self, config: PeerConfig, announced: Announcement) -> int:
+        """Return the disk limit of a process that starts now with these settings, or 0 if there is none.
+
+        Results that wait for the owner count towards the limit. That of `--volunteer` follows the free space.
+        """
         if not config.max_disk:
-            return config
-        share = config.max_disk / self._config.max_disk
-        return config.model_copy(update={"max_disk": max(LIMIT_MIN, round(config.max_disk - share * self._kept_bytes))})
+            return 0
+        total = self._given.max_disk or volunteer_limits(self._given, self._membership.disk_space())["max_disk"]
+        served_run = self._run if self._standby.can_serve(announced) else ""
+        left = total - self._membership.kept_bytes(without=served_run)
+        return max(LIMIT_MIN, left * config.max_disk // self._config.max_disk)
 
     def _steer_standby(self) -> None:
         announced = self._ongoing.announcement if self._ongoing and self._is_owner_away else self._announced
         standby = self._standby
+        if announced is not None and announced.is_trusted and standby.refusal:
+            self.tell(f"the owner trusts this machine, but it {standby.refusal}", topic="standby")
         if announced is None or self.is_leaving or self._why_resting() or not self._wants_standby(announced):
             if self._learner is None or not self._learner.is_leaving:  # it may need the standby for its last work
                 standby.leave()
             return
+        standby.prepare()
         is_downloading = self._learner is not None and not self._learner.is_ready and self._run not in self._kept
-        if announced.standby_invite and not is_downloading:  # the standby then links to the learner's files
-            standby.serve(announced, self._within_disk(self._config))
-        else:
-            standby.prepare()
+        # After the download, the standby links to the learner's files.
+        if announced.standby_invite and standby.can_join(self._run) and not is_downloading:
+            config = self._config.model_copy(update={"max_disk": self._disk_share(self._config, announced)})
+            standby.join(announced, config, has_default_limit=not self._given.max_disk)
 
     def _wants_standby(self, announced: Announcement) -> bool:
         if not self._standby.can_serve(announced):
@@ -391,7 +412,7 @@ class GroupMember:
         self._membership.remove_old_runs(keep=self._run if is_learning or self._standby.run else "")
         is_in_run = announced is not None and announced.stage in _HAS_RUN and not self._is_done
         with suppress(OSError):
-            self._membership.limit_disk(self._config.max_disk, announced.bases if announced and is_in_run else {})
+            self._membership.limit_disk(self._given.max_disk, announced.bases if announced and is_in_run else {})
 
     def tell(self, text: str, *, topic: str = "run") -> None:
         """Print a line, unless it was the last on its topic."""
@@ -426,7 +447,7 @@ def serve_group(
         commands = stack.enter_context(ExitStack())  # `geo-diloco leave` returns when this closes
         folder = hold(membership.root)
         stack.callback(folder.release)
-        membership.enter()
+        member_id = membership.enter().peer_id[:8]
         device, has_gpu = _describe_device(config, say)
         if node is not None:
             device = f"{node.world_size} x {device}"
@@ -441,7 +462,8 @@ def serve_group(
             entry = membership.start_at_login(config)
             say(f"this member now starts at every login, until `geo-diloco group leave`; see {entry}")
         name = member_name(config)
-        say(f"{name} ({device}) is waiting for runs of {membership.invite.name}; leave it running, or press Ctrl-C")
+        who = f"{name} ({device}, id {member_id})"
+        say(f"{who} is waiting for runs of {membership.invite.name}; leave it running, or press Ctrl-C")
         description = {"name": name, "device": device[:100], "has_gpu": has_gpu, "has_address": config.can_serve}
         is_member = asyncio.run(_follow(member, membership, **description))
         if not is_member:

@@ -14,10 +14,10 @@ from pydantic import BaseModel
 from geo_diloco.config import PeerConfig, default_root, state_root
 from geo_diloco.errors import ConfigError, InviteError, RemoteProtocolError
 from geo_diloco.manifest import RunId
-from geo_diloco.node.folder.bases import BASES_FOLDER, bases_bytes, prune_bases
+from geo_diloco.node.folder.bases import BASES_FOLDER, prune_bases
 from geo_diloco.node.folder.rundir import STANDBY_FOLDER, RunDir, disk_failures
 from geo_diloco.runtime.discovery.contacts import Contacts, read_contacts, write_contacts
-from geo_diloco.runtime.storage.disk import atomic_write
+from geo_diloco.runtime.storage.disk import atomic_write, free_bytes, used_bytes
 from geo_diloco.runtime.wire.group import AWAITED_MAX, Announcement, GroupInvite
 from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.system import autostart
@@ -186,17 +186,25 @@ class MemberFolder:
     def _run_folders(self) -> list[Path]:
         return sorted(self.root.glob(_RUN_PREFIX + "[0-9a-f]" * 40))
 
+    def is_kept(self, run: str) -> bool:
+        return RunDir(self.standby_folder(run)).joined.exists()
+
     def is_awaited(self, run: str) -> bool:
-        has_state = RunDir(self.standby_folder(run)).joined.exists()
-        return has_state and (self.awaited is None or run in self.awaited)
+        return self.is_kept(run) and (self.awaited is None or run in self.awaited)
+
+    def disk_space(self) -> int:
+        """Return the free bytes, plus those that bases and runs occupy."""
+        return free_bytes(self.root) + used_bytes(self.root / BASES_FOLDER, *self._run_folders())
 
     def default_limit(self) -> int:
         """Return the bytes that downloads may take without `--max-disk`."""
-        taken = max(bases_bytes(self.root), self._runs_bytes())  # a run links to its base
-        return min(BASES_BYTES, (shutil.disk_usage(self.root).free + taken) // 2)
+        return min(BASES_BYTES, self.disk_space() // 2)
 
-    def _runs_bytes(self) -> int:
-        return sum(RunDir(each).num_bytes() for run in self._run_folders() for each in (run, run / STANDBY_FOLDER))
+    def standby_download_limit(self) -> int:
+        """Return what the kept runs leave of `default_limit`. Their links to cached bases take no space."""
+        bases = self.root / BASES_FOLDER
+        kept_bytes = used_bytes(bases, *map(self.standby_folder, self.kept_runs())) - used_bytes(bases)
+        return max(0, self.default_limit() - kept_bytes)
 
     def limit_disk(self, max_disk: int, bases: Mapping[str, int]) -> None:
         """Delete other bases until they fit beside the current run, which has these."""
@@ -204,7 +212,7 @@ class MemberFolder:
         needed = sum(bases.values())
         if needed > limit:  # the run will be skipped
             needed = 0
-        prune_bases(self.root, limit - max(self._runs_bytes(), needed), bases)
+        prune_bases(self.root, limit - max(used_bytes(*self._run_folders()), needed), bases)
 
 
 def _add_contacts(announcement: Announcement) -> None:

@@ -44,7 +44,9 @@ class JoinOrder:
     run_dir: Path
     keeps_bases: bool = False
     download_limit: int | None = None
-    """The most bytes that the run's files may have."""
+    """The most bytes that the run's files may have, with the corpus that a standby copies."""
+    base_bytes: int = 0
+    """The announced size of the base model, whose files the learners of one machine share."""
     settings: dict[str, Any] = field(default_factory=dict)
     """Those that were not known when the process began."""
 

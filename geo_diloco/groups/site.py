@@ -21,7 +21,9 @@ from geo_diloco.errors import ConfigError
 from geo_diloco.groups.membership import MemberFolder
 from geo_diloco.groups.process import LEAVE_S, JoinOrder, LearnerOutcome, PeerProcess
 from geo_diloco.node.api.signals import StopSignals
-from geo_diloco.node.folder.rundir import is_held, wait_until_free
+from geo_diloco.node.control.volunteer import volunteer_limits
+from geo_diloco.node.folder.rundir import RunDir, is_held, wait_until_free
+from geo_diloco.runtime.storage.disk import used_bytes
 
 if TYPE_CHECKING:
     from geo_diloco.training.distributed.group import NodeQueues
@@ -30,7 +32,7 @@ STRAGGLER_S = 10.0
 """How long ranks may outlive the first of them that has ended."""
 POLL_S = 0.1
 LAUNCHER_POLL_S = 1.0
-_SHARED_LIMITS = {"max_memory": LIMIT_MIN, "max_up": RATE_MIN, "max_down": RATE_MIN}
+_SHARED_LIMITS = {"threads": 1, "max_memory": LIMIT_MIN, "max_up": RATE_MIN, "max_down": RATE_MIN}
 """With the lowest value of each."""
 _RANK_VARIABLES = ("RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE")
 
@@ -90,14 +92,18 @@ class GpuLearners(PeerProcess):
             self._others = [PeerProcess(each, self._on_output) for each in configs]
         if self._order is None:
             return
-        order = replace(self._order, settings=self._order.settings | _shares(self.config, len(gpus)))
+        order = self._order
         if not self._has_joined:
             self._has_joined = True
-            super().join(self.run, replace(order, settings=order.settings | ({"device": gpus[0]} if gpus else {})))
+            shares = _shares(self.config, order, len(gpus), linked_bytes=order.base_bytes)
+            device = {"device": gpus[0]} if gpus else {}
+            super().join(self.run, replace(order, settings=order.settings | shares | device))
         for each in self._others if super().is_ready else ():
             if not each.run:
+                linked_bytes = min(order.base_bytes, used_bytes(RunDir(order.run_dir).assets))  # the owner may lie
+                settings = order.settings | _shares(self.config, order, len(gpus), linked_bytes=linked_bytes)
                 folder = order.run_dir / each.config.device.replace(":", "-")
-                each.join(self.run, replace(order, run_dir=folder, keeps_bases=False))
+                each.join(self.run, replace(order, run_dir=folder, keeps_bases=False, settings=settings))
             if self.has_begun:
                 each.begin()
 
@@ -109,9 +115,18 @@ class GpuLearners(PeerProcess):
             self._on_output(f"{learner.config.device} does not train in this run: {outcome.failure}")
 
 
-def _shares(config: PeerConfig, count: int) -> dict[str, int]:
-    limits = {name: getattr(config, name) for name in _SHARED_LIMITS if count > 1}
-    return {name: max(_SHARED_LIMITS[name], limit // count) for name, limit in limits.items() if limit}
+def _shares(config: PeerConfig, order: JoinOrder, count: int, *, linked_bytes: int) -> dict[str, int]:
+    """Return the limits of one of `count` learners.
+
+    The base takes its space once, but each learner counts its links to it, which have `linked_bytes`.
+    """
+    if count <= 1:
+        return {}
+    limits = {name: getattr(config, name) for name in _SHARED_LIMITS} | volunteer_limits(config, disk_bytes=0)
+    shares = {name: max(lowest, limits[name] // count) for name, lowest in _SHARED_LIMITS.items() if limits[name]}
+    if max_disk := order.settings.get("max_disk"):
+        shares["max_disk"] = max(LIMIT_MIN, linked_bytes + (max_disk - order.base_bytes) // count)
+    return shares
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -6,6 +6,17 @@ import time
 from collections.abc import Callable
 
 from geo_diloco.config import PeerConfig, peer_config_from
+from geo_diloco.errors import (
+    BlobError,
+    ConfigError,
+    DiskShortageError,
+    GeoDilocoError,
+    LayoutError,
+    ModelError,
+    RefusedError,
+    ResourceError,
+    RunDirError,
+)
 from geo_diloco.groups.membership import KEPT_DAYS, MemberFolder
 from geo_diloco.groups.process import JoinOrder, LearnerOutcome, PeerProcess
 from geo_diloco.node.api.sidecar import standby_settings
@@ -13,7 +24,33 @@ from geo_diloco.node.folder.rundir import is_held
 from geo_diloco.runtime.wire.group import Announcement, StandbyState
 
 ATTEMPTS = 3
-"""How often it may fail in one run, before the member does without it."""
+"""How often it may fail in one run, before the owner is told. It is then given up, unless its run is awaited."""
+RETRY_S = 10.0
+"""The wait before the next attempt for an awaited run. It doubles with each failure."""
+RETRY_MAX_S = 80.0
+LIMITS = ("max_memory", "max_disk", "max_up", "max_down")
+"""Those that a member's learners and standby share."""
+_OBSTACLES: dict[type, tuple[str, str]] = {
+    DiskShortageError: (
+        "it needs more disk space than it has free, or than its --max-disk allows",
+        "free some, or join again with a larger --max-disk",
+    ),
+    ResourceError: (
+        "it needs more memory than it has free, or than its --max-memory allows",
+        "free some, or join again with a larger --max-memory",
+    ),
+    ConfigError: (
+        "its port is taken, its relay can't be used, or the run does not suit its flags",
+        "free the port or join again with another --port, and see its terminal for the rest",
+    ),
+    RunDirError: ("its folder is full, damaged or not writable", "free some space, or see its terminal"),
+    BlobError: ("its disk is full or has failed", "free some space, or see its terminal"),
+    ModelError: ("it can't build the model", "install the owner's version of transformers"),
+    LayoutError: ("the model has other tensors there", "install the owner's version of transformers"),
+    RefusedError: ("the run refused it, or needs a newer release", "upgrade geo-diloco, or see its terminal"),
+    GeoDilocoError: ("its standby stopped, or was killed for lack of memory", "free some, or see its terminal"),
+}
+"""All that the owner learns of a failure, by its type: the cause, and what the member's user can do."""
 
 
 class MemberStandby:
@@ -25,6 +62,10 @@ class MemberStandby:
         self._say = say
         self._process: PeerProcess | None = None
         self._failures = 0
+        self._obstacle = ""
+        """Why it has failed too often. A start that succeeds clears it."""
+        self._retry_s = 0.0
+        self._retry_at = 0.0
         self._was_complete = False
         self.waiting_result = ""
         """The run whose model the user was told of."""
@@ -40,10 +81,20 @@ class MemberStandby:
         return "" if self._process is None else self._process.run
 
     @property
-    def state(self) -> StandbyState:
+    def refusal(self) -> str:
+        """Why this machine's user does not want a standby, if so. A standby both mirrors and votes."""
+        flags = [f"--no-{name}" for name in ("mirror", "elector") if not getattr(self._config, name)]
+        return f"declines to stand by; it must join again without {' and '.join(flags)}" if flags else ""
+
+    @property
+    def obstacle(self) -> str:
+        """Why it can't or won't stand by, in words that follow the member's name."""
+        return self.refusal or self._obstacle
+
+    def state(self, *, keeps_run: bool) -> StandbyState:
         process = self._process
-        if self._failures >= ATTEMPTS:
-            return StandbyState.FAILED
+        if self.obstacle:  # an owner with 0.13.0 gives up the work of a standby that has failed
+            return StandbyState.NONE if keeps_run else StandbyState.FAILED
         if process is None or not process.run:
             return StandbyState.NONE
         if not process.is_ready or process.is_leaving:
@@ -52,15 +103,22 @@ class MemberStandby:
 
     def can_serve(self, announced: Announcement) -> bool:
         has_address = self._config.can_serve or bool(announced.relay)
-        return announced.is_trusted and has_address and self._failures < ATTEMPTS
+        has_given_up = bool(self._obstacle) and not self._membership.is_awaited(announced.run)
+        return announced.is_trusted and has_address and not (self.refusal or has_given_up)
 
     def forget_failures(self) -> None:
         self._failures = 0
+        self._obstacle = ""
+        self._retry_s = 0.0
+        self._retry_at = 0.0
 
-    def poll(self) -> None:
+    def poll(self, run: str) -> None:
+        """Look at the process. `run` is the member's, which a prepared process does not know yet."""
         process = self._process
         if process is None:
             return
+        if process.is_ready:
+            self._obstacle = ""
         if process.is_complete != self._was_complete:
             self._was_complete = process.is_complete
             self.completed_at = time.monotonic()
@@ -68,28 +126,33 @@ class MemberStandby:
         if (outcome := process.poll()) is not None:
             self._process = None
             self._was_complete = False
-            self._take_outcome(process, outcome)
+            self._take_outcome(process, outcome, run)
 
     def prepare(self) -> None:
-        """Have the libraries imported."""
-        if self._process is None:
+        """Have the libraries imported, unless it is too early for another attempt."""
+        if self._process is None and time.monotonic() >= self._retry_at:
             self._process = PeerProcess(PeerConfig(), self._say, role="standby")
 
-    def serve(self, announced: Announcement, config: PeerConfig) -> None:
-        """Join the announced run, unless that is done. `config` has the limits for the member's whole run."""
-        self.prepare()
+    def can_join(self, run: str) -> bool:
+        """Return whether a prepared process waits for its run."""
+        process = self._process
+        is_waiting = process is not None and not (process.run or process.is_leaving)
+        return is_waiting and not is_held(self._membership.standby_folder(run))  # a killed member's may be leaving
+
+    def join(self, announced: Announcement, config: PeerConfig, *, has_default_limit: bool) -> None:
+        """Have the prepared process join. `config` has the limits for the member's whole run."""
         process = self._process
         assert process is not None
         folder = self._membership.standby_folder(announced.run)
-        if process.run or process.is_leaving or is_held(folder):  # that of a killed member may still be leaving
-            return
-        settings = standby_settings(config) | {"mirror": True, "elector": True}
+        no_limits = dict.fromkeys((*LIMITS, "quota"), 0)  # its folder remembers those of an earlier `join`
+        settings = no_limits | standby_settings(config)
         if not config.can_serve:
             settings["relay"] = announced.relay
         settings = {"host": "0.0.0.0" if config.announce else "127.0.0.1"} | settings
         settings = peer_config_from(settings).model_dump(mode="json", exclude_unset=True, exclude={"dht_host"})
         settings["contacts"] = announced.standbys
-        limit = None if config.max_disk else self._membership.default_limit()
+        must_download = not self._membership.is_kept(announced.run)
+        limit = self._membership.standby_download_limit() if has_default_limit and must_download else None
         order = JoinOrder(invite=announced.standby_invite, run_dir=folder, settings=settings, download_limit=limit)
         process.join(announced.run, order)
 
@@ -101,11 +164,26 @@ class MemberStandby:
         if self._process is not None:
             self._process.close()
 
-    def _take_outcome(self, process: PeerProcess, outcome: LearnerOutcome) -> None:
+    def _take_outcome(self, process: PeerProcess, outcome: LearnerOutcome, run: str) -> None:
         if outcome.failure is not None or not process.is_leaving:
-            self._failures += 1
-            remark = "trying again" if self._failures < ATTEMPTS else "this machine can't take over this run"
-            self._say(f"the standby has stopped: {outcome.failure or 'it was told to leave'}; {remark}")
+            failure = outcome.failure or GeoDilocoError("it was told to leave")
+            self._take_failure(failure, is_awaited=self._membership.is_awaited(run))
         elif outcome.is_finished and self._membership.is_awaited(process.run):
             self.waiting_result = process.run
             self._say(f"the model waits here for its owner, for up to {KEPT_DAYS} days")
+
+    def _take_failure(self, failure: GeoDilocoError, *, is_awaited: bool) -> None:
+        self._failures += 1
+        if self._failures < ATTEMPTS:
+            self._say(f"the standby has stopped: {failure}; trying again")
+            return
+        self._retry_s = min(RETRY_MAX_S, max(RETRY_S, 2 * self._retry_s))
+        self._retry_at = time.monotonic() + self._retry_s
+        cause, remedy = next(_OBSTACLES[each] for each in type(failure).__mro__ if each in _OBSTACLES)
+        sequel = "it keeps trying" if is_awaited else "it tries again when its `join` is restarted"
+        self._obstacle = f"could not stand by: {cause} ({failure.code}); {remedy}; {sequel}"
+        if is_awaited:
+            remark = f"the run's work stays here for its owner; trying again in {self._retry_s:.0f} s"
+        else:
+            remark = "this machine can't take over this run until you join again"
+        self._say(f"the standby has stopped: {failure}; {remark}")

@@ -19,7 +19,9 @@ def run_id(number):
 class ScriptedProcess:
     state = PeerProcess.state
 
-    def __init__(self, config):
+    def __init__(self, config, failure=None):
+        """With a `failure`, it ends as soon as it is told to join."""
+        self._failure = failure
         self.config = config
         self.run = ""
         self.is_ready = self.has_begun = self.is_leaving = self.is_complete = False
@@ -28,6 +30,9 @@ class ScriptedProcess:
     def join(self, run, order):
         self.run = run
         self.order = order
+        if self._failure is not None:
+            self.outcome = LearnerOutcome(failure=self._failure)
+            return
         self.is_ready = True
         order.run_dir.mkdir(exist_ok=True, parents=True)
         RunDir(order.run_dir).joined.touch()
@@ -44,19 +49,23 @@ class ScriptedProcess:
 
 
 class Bench:
-    def __init__(self, root, monkeypatch, **settings):
+    def __init__(self, root, monkeypatch, node=None, **settings):
         self.root = root
         self.learners = []
         self.standbys = []
         self.said = []
-        monkeypatch.setattr(member_module, "start_learners", lambda config, *_: self._start(self.learners, config))
-        monkeypatch.setattr(standby_module, "PeerProcess", lambda config, *_, role: self._start(self.standbys, config))
-        self.member = GroupMember(MemberFolder(INVITE, root), PeerConfig(**settings), self.said.append)
+        self.standby_failure = None
+        monkeypatch.setattr(member_module, "start_learners", self._start_learner)
+        monkeypatch.setattr(standby_module, "PeerProcess", self._start_standby)
+        self.member = GroupMember(MemberFolder(INVITE, root), PeerConfig(**settings), self.said.append, node)
 
-    @staticmethod
-    def _start(processes, config):
-        processes.append(ScriptedProcess(config))
-        return processes[-1]
+    def _start_learner(self, config, *_):
+        self.learners.append(ScriptedProcess(config))
+        return self.learners[-1]
+
+    def _start_standby(self, config, *_, role):
+        self.standbys.append(ScriptedProcess(config, self.standby_failure))
+        return self.standbys[-1]
 
     def tell(self, stage, run=1, **fields):
         fields |= {"group": "a" * 64, "member": "b" * 64, "nonce": "c" * 32, "run": run_id(run)}

@@ -31,6 +31,7 @@ from geo_diloco.node.startup.corpus import served_blobs
 from geo_diloco.node.startup.found import FounderInfo, restore_state
 from geo_diloco.node.startup.join import JoinContext, catch_up, enter
 from geo_diloco.node.startup.relay import check_relay
+from geo_diloco.protocol.messages import BlobRef
 from geo_diloco.runtime.discovery.availability import require_dht_for_standby
 from geo_diloco.runtime.discovery.dht import load_library
 from geo_diloco.runtime.storage.assets import AssetStore
@@ -50,11 +51,12 @@ class Standby(ListeningPeer):
         check: Callable[[], None] = lambda: None,
         preparing: Callable[[], AbstractContextManager[None]] = nullcontext,
         supervisor: PeerSupervisor | None = None,
-        accept: Callable[[RunManifest], None] = lambda manifest: None,
+        accept: Callable[[RunManifest, int], None] = lambda manifest, corpus_bytes: None,
     ) -> None:
         """Join the run, waiting for it without a time limit. `check` is polled meanwhile, and may raise to abort.
 
-        `accept` gets the manifest before any data is read, and may raise to refuse the run.
+        `accept` may raise to refuse the run. It gets the manifest and 0 before any data is read, and then the manifest
+        and the size of the corpus before that is copied.
         """
         if uses_dht(config):
             require_dht_for_standby()
@@ -89,18 +91,20 @@ class Standby(ListeningPeer):
 
 
 async def _join(
-    invite: Invite, run_dir: RunDir, config: PeerConfig, log: EventLog, accept: Callable[[RunManifest], None]
+    invite: Invite, run_dir: RunDir, config: PeerConfig, log: EventLog, accept: Callable[[RunManifest, int], None]
 ) -> ListeningLauncher:
     """Find the run, then restore or download its state. Raises LayoutError or RunDirError."""
     await check_relay(config)
-    join = await enter(invite, run_dir, config, log, accept=accept)
+    join = await enter(invite, run_dir, config, log, accept=lambda manifest: accept(manifest, 0))
     async with AsyncExitStack() as on_failure:
         on_failure.push_async_callback(join.close)
         layout = await asyncio.to_thread(checked_layout, join.manifest, config)
         check_resources(join.manifest, layout, "syncer", config, run_dir.root)
         ctx = await asyncio.to_thread(join.open_node, "syncer", layout, config)
         on_failure.push_async_callback(ctx.close)
-        await _copy_corpus(join, ctx.assets, config, estimate(join.manifest, layout, "syncer").disk_bytes)
+        refs = await asyncio.to_thread(served_blobs, join.manifest, ctx.assets.root, mirror=config.mirror)
+        await asyncio.to_thread(accept, join.manifest, sum(ref.size for ref in refs))
+        await _copy_corpus(join, refs, ctx.assets, config, estimate(join.manifest, layout, "syncer").disk_bytes)
         place: Place | None = (None, join.url) if join.url else None
         if not await ctx.worker.call(restore_state, ctx):
             place = await catch_up(join, ctx)
@@ -109,9 +113,10 @@ async def _join(
     return ListeningLauncher(ctx, directory=join.directory, first=place)
 
 
-async def _copy_corpus(join: JoinContext, assets: AssetStore, config: PeerConfig, state_bytes: int) -> None:
+async def _copy_corpus(
+    join: JoinContext, refs: list[BlobRef], assets: AssetStore, config: PeerConfig, state_bytes: int
+) -> None:
     """Download a served corpus before this standby counts as ready, so that the data outlives the founder."""
-    refs = await asyncio.to_thread(served_blobs, join.manifest, assets.root, mirror=config.mirror)
     remedy = ", or join with --no-mirror"
     if refs and config.resource_check:
         check_download(

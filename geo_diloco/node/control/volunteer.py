@@ -9,29 +9,43 @@ import psutil
 from geo_diloco.common.observability import EventLog
 from geo_diloco.config import PeerConfig
 from geo_diloco.node.machine.memory import total_memory
-from geo_diloco.node.resources.estimates import disk_space
 from geo_diloco.runtime.cgroups import num_processors
+from geo_diloco.runtime.storage.disk import disk_space
 from geo_diloco.system.processes import lower_priority
 
 LEAVE_WITHIN_S = 30.0
+
+
+def volunteer_limits(config: PeerConfig, disk_bytes: int) -> dict[str, int]:
+    """Return the limits that `volunteer` adds to the given ones, for all of a machine's processes together.
+
+    `disk_bytes` is the space that is free for their files.
+    """
+    if not config.volunteer:
+        return {}
+    cores = num_processors()
+    limits = {
+        "threads": max(1, min(cores, psutil.cpu_count(logical=False) or cores) // 2),
+        "max_memory": total_memory() // 2,
+        "max_disk": max(10**6, disk_bytes // 2),
+    }
+    return {name: limit for name, limit in limits.items() if name not in config.model_fields_set}
 
 
 def apply_volunteer(config: PeerConfig, folder: Path, log: EventLog, *, accelerator: bool = False) -> PeerConfig:
     """If `volunteer` is set, lower the priority, fill in the settings that were not given and log the result."""
     if not config.volunteer:
         return config
-    cores = num_processors()
     defaults = {
-        "threads": max(1, min(cores, psutil.cpu_count(logical=False) or cores) // 2),
-        "max_memory": total_memory() // 2,
-        "max_disk": max(10**6, disk_space(folder) // 2),
         "leave_within": LEAVE_WITHIN_S,
         "pause_on_battery": True,
         "when_idle": accelerator,  # priority does not apply to a GPU
     }
-    config = PeerConfig.model_validate(defaults | config.model_dump(exclude_unset=True))
+    limits = volunteer_limits(config, disk_space(folder))
+    config = PeerConfig.model_validate(limits | defaults | config.model_dump(exclude_unset=True))
     priority = "low priority" if lower_priority() else "the priority could not be fully lowered"
-    log.note("volunteer", f"{priority}; {' '.join(_flag(name, getattr(config, name)) for name in defaults)}")
+    flags = [_flag(name, getattr(config, name)) for name in ("threads", "max_memory", "max_disk", *defaults)]
+    log.note("volunteer", f"{priority}; {' '.join(flags)}")
     return config
 
 

@@ -40,9 +40,3 @@ def prune_bases(root: Path, limit: int, in_use: Collection[str] = ()) -> None:
                 return
             path.unlink()
             size -= files[path].st_size
-
-
-def bases_bytes(root: Path) -> int:
-    with suppress(OSError):
-        return sum(path.stat().st_size for path in (root / BASES_FOLDER).iterdir())
-    return 0

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import os
-import shutil
-from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
@@ -23,6 +21,7 @@ from geo_diloco.numerics.fragments import Layout
 from geo_diloco.protocol.chain.plausibility import CREDIT_FACTOR
 from geo_diloco.protocol.chain.retention import SPARE_VERSIONS
 from geo_diloco.runtime.cgroups import num_processors
+from geo_diloco.runtime.storage.disk import disk_space
 from geo_diloco.training.devices import accelerator_type, free_memory, uses_main_memory
 from geo_diloco.training.distributed.group import launched_ranks
 from geo_diloco.training.learner.schedule import MERGES_MIN, STEPS_MIN
@@ -348,13 +347,3 @@ def _require(
             "are available",
             remedy=f"{remedy}, or try anyway with --no-resource-check",
         )
-
-
-def disk_space(folder: Path) -> int:
-    """Free bytes plus those that the folder occupies. The folder need not exist."""
-    existing = next(path for path in (folder, *folder.absolute().parents) if path.exists())
-    space = shutil.disk_usage(existing).free
-    for path in folder.rglob("*"):
-        with suppress(OSError):
-            space += path.lstat().st_size
-    return space

@@ -5,9 +5,10 @@ from __future__ import annotations
 import errno
 import os
 import secrets
+import shutil
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from geo_diloco import system
@@ -50,6 +51,29 @@ class DiskQuota:
             f"disk full: {needed / 1e6:,.1f} MB wanted, and this peer uses {self._used / 1e6:,.1f} MB of the "
             f"{self._limit / 1e6:,.1f} MB that --max-disk allows; restart it with a higher limit"
         )
+
+
+def used_bytes(*folders: Path) -> int:
+    """Return the size of the files in these folders. A file with several links counts once."""
+    sizes = {}
+    for folder in folders:
+        for parent, _, names in os.walk(folder):
+            for name in names:
+                with suppress(OSError):
+                    status = Path(parent, name).lstat()
+                    sizes[status.st_ino or (parent, name)] = status.st_size  # some file systems number no files
+    return sum(sizes.values())
+
+
+def free_bytes(folder: Path) -> int:
+    """Return the free space on the folder's disk. The folder need not exist."""
+    existing = next(path for path in (folder, *folder.absolute().parents) if path.exists())
+    return shutil.disk_usage(existing).free
+
+
+def disk_space(folder: Path) -> int:
+    """Return the free bytes plus those that the folder occupies."""
+    return free_bytes(folder) + used_bytes(folder)
 
 
 def atomic_write(path: Path, data: bytes | memoryview, *, mode: int = 0o644, syncs: bool = True) -> None:

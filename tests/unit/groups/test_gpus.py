@@ -37,27 +37,54 @@ report("ended", is_finished=False, tokens=10)
 """
 
 
-def test_each_gpu_gets_a_learner_and_a_share_of_the_limits(tmp_path, monkeypatch):
+@pytest.fixture(autouse=True)
+def stand_in(monkeypatch):
     def start(command, **options):
         return subprocess.Popen([sys.executable, "-S", "-c", PROGRAM], **options)
 
     monkeypatch.setattr(process, "start_detached", start)
+
+
+def train(config, order):
+    """Return the outcome, the line about the GPU that is too small, and the settings of the other two."""
     lines = []
-    learners = GpuLearners(PeerConfig(max_up="24mbit"), lines.append)
+    learners = GpuLearners(config, lines.append)
     try:
-        learners.join("run", JoinOrder(invite="gd1-a", run_dir=tmp_path, keeps_bases=True))
+        learners.join("run", order)
         wait_until(lambda: learners.poll() or learners.is_ready, "the learners that fit")
         learners.begin()
         wait_until(lambda: learners.poll() or len(lines) == 3, "them to begin")
     finally:
         learners.close()
-    assert learners.poll().tokens == 20
-    assert lines[0] == "cuda:2 does not train in this run: too small"
-    orders = sorted(map(json.loads, lines[1:]), key=lambda each: each["device"])
+    return learners.poll(), lines[0], sorted(map(json.loads, lines[1:]), key=lambda each: each["device"])
+
+
+def test_each_gpu_gets_a_learner_and_a_share_of_the_limits(tmp_path):
+    order = JoinOrder(invite="gd1-a", run_dir=tmp_path, keeps_bases=True)
+    outcome, line, orders = train(PeerConfig(max_up="24mbit"), order)
+    assert outcome.tokens == 20
+    assert line == "cuda:2 does not train in this run: too small"
     assert [(each["device"], each["run_dir"], each["keeps_bases"], each["max_up"]) for each in orders] == [
         ("cuda:0", str(tmp_path), True, 10**6),
         ("cuda:1", str(tmp_path / "cuda-1"), False, 10**6),
     ]
+
+
+def test_a_volunteers_gpus_share_half_of_the_memory_and_cores(tmp_path, monkeypatch):
+    monkeypatch.setattr("geo_diloco.node.control.volunteer.total_memory", lambda: 60 * 10**9)
+    monkeypatch.setattr("geo_diloco.node.control.volunteer.num_processors", lambda: 12)
+    monkeypatch.setattr("psutil.cpu_count", lambda logical: 12)
+    *_, orders = train(PeerConfig(volunteer=True), JoinOrder(invite="gd1-a", run_dir=tmp_path))
+    assert [(each["max_memory"], each["threads"]) for each in orders] == [(10 * 10**9, 2)] * 2
+
+
+@pytest.mark.parametrize(("base_mb", "limits_mb"), [(3, [12, 12]), (0, [12, 9])], ids=["real_base", "invented_base"])
+def test_the_gpus_share_the_disk_that_the_base_leaves(tmp_path, base_mb, limits_mb):
+    (tmp_path / "assets").mkdir()
+    (tmp_path / "assets/weights").write_bytes(bytes(base_mb * 10**6))
+    order = JoinOrder(invite="gd1-a", run_dir=tmp_path, base_bytes=3 * 10**6, settings={"max_disk": 30 * 10**6})
+    *_, orders = train(PeerConfig(), order)
+    assert [each["max_disk"] / 10**6 for each in orders] == limits_mb
 
 
 @pytest.mark.parametrize(

@@ -2,22 +2,25 @@
 
 import os
 import time
+from types import SimpleNamespace
 
 import pytest
 
-from geo_diloco.config import default_root
-from geo_diloco.errors import GeoDilocoError
+from geo_diloco.config import default_root, peer_config_from
+from geo_diloco.errors import ConfigError, DiskShortageError, GeoDilocoError, ResourceError
 from geo_diloco.groups import member as member_module
+from geo_diloco.groups import standby as standby_module
 from geo_diloco.groups.membership import BASES_BYTES, KEPT_DAYS, MemberFolder
-from geo_diloco.groups.process import LearnerOutcome
-from geo_diloco.groups.standby import ATTEMPTS
+from geo_diloco.groups.standby import ATTEMPTS, RETRY_MAX_S, RETRY_S
+from geo_diloco.node.addresses.settings import with_stored_settings
 from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.runtime.discovery.contacts import read_contacts
-from geo_diloco.runtime.wire.group import AWAITED_MAX, GroupStage, MemberState, StandbyState
+from geo_diloco.runtime.wire.group import AWAITED_MAX, DETAIL_CHARACTERS_MAX, GroupStage, MemberState, StandbyState
 from geo_diloco.runtime.wire.status import RunStatus
 from tests.support.scripted_member import INVITE, Bench, run_id
 
 RUN = run_id(1)
+GB = 10**9
 RELAY = "relay://" + "s" * 16 + "@192.0.2.1:31331"
 GOES_ON = {"ongoing": RUN, "awaited": [RUN]}
 SHARED = GOES_ON | {"invite": "gd1-learner", "standbys": ["192.0.2.2:1"]}
@@ -35,6 +38,19 @@ def start(tmp_path, monkeypatch):
 @pytest.fixture
 def lose_owner(monkeypatch):
     return lambda: monkeypatch.setattr(member_module, "ASK_STANDBYS_S", -1)
+
+
+@pytest.fixture
+def machine(monkeypatch):
+    """It has 20 GB of memory and 200 GB of free disk."""
+    disk = SimpleNamespace(free=200 * GB)
+    monkeypatch.setattr("geo_diloco.node.control.volunteer.total_memory", lambda: 20 * GB)
+    monkeypatch.setattr("shutil.disk_usage", lambda path: disk)
+    return disk
+
+
+def obstacle_of(bench):
+    return bench.member.report()["standby_obstacle"]
 
 
 def standby_of(bench):
@@ -87,14 +103,28 @@ def test_a_resting_member_does_not_stand_by(start):
     assert not bench.member.is_busy
 
 
-def test_a_standby_that_keeps_failing_leaves_the_learner_alone(start):
+@pytest.mark.parametrize(
+    ("kind", "remedy"),
+    [
+        (DiskShortageError, "a larger --max-disk"),
+        (ResourceError, "a larger --max-memory"),
+        (ConfigError, "another --port"),
+        (GeoDilocoError, "see its terminal"),
+    ],
+)
+def test_a_standby_that_keeps_failing_says_why_and_leaves_the_learner_alone(start, kind, remedy):
     bench = start()
+    bench.standby_failure = kind("private words")
     bench.tell(GroupStage.TRAINING, **TRUSTED)
-    for _ in range(ATTEMPTS):
-        bench.standbys[-1].outcome = LearnerOutcome(failure=GeoDilocoError("too big"))
-        assert bench.act() == MemberState.TRAINING
+    assert bench.act() == MemberState.TRAINING
     assert standby_of(bench) == StandbyState.FAILED
     assert len(bench.standbys) == ATTEMPTS
+    obstacle = obstacle_of(bench)
+    assert remedy in obstacle
+    assert kind.code in obstacle
+    assert "`join` is restarted" in obstacle
+    assert "private words" not in obstacle
+    assert len(obstacle) <= DETAIL_CHARACTERS_MAX
 
 
 @pytest.mark.parametrize(("stage", "run"), [(GroupStage.CLOSED, 0), (GroupStage.CLOSED, 1), (GroupStage.PREPARING, 0)])
@@ -230,3 +260,108 @@ def test_a_result_is_reported_however_many_other_runs_are_kept(start):
     kept = bench.member.report()["kept"]
     assert len(kept) == AWAITED_MAX
     assert kept[runs[-1]]
+
+
+def test_the_holder_of_a_result_keeps_trying_to_serve_it(start, lose_owner, monkeypatch):
+    finish_alone(start(), lose_owner, monkeypatch)
+    clock = SimpleNamespace(now=0.0)
+    monkeypatch.setattr(standby_module, "time", SimpleNamespace(monotonic=lambda: clock.now))
+    bench = start(max_disk="1MB")
+    bench.standby_failure = DiskShortageError("too big")
+    bench.tell(GroupStage.FINISHED, **TRUSTED)
+
+    for wait_s in (RETRY_S, 2 * RETRY_S, 4 * RETRY_S, RETRY_MAX_S, RETRY_MAX_S):
+        attempts = len(bench.standbys)
+        clock.now += wait_s - 1
+        bench.act()
+        assert len(bench.standbys) == attempts
+        clock.now += 1
+        bench.member.act()
+        assert len(bench.standbys) == attempts + 1
+        assert standby_of(bench) == StandbyState.NONE
+        assert "it keeps trying" in obstacle_of(bench)
+        bench.act()
+    assert bench.member.report()["kept"] == {RUN: True}
+
+    bench.standby_failure = None
+    clock.now += RETRY_MAX_S
+    bench.act()
+    assert standby_of(bench) == StandbyState.RUNNING
+    assert not obstacle_of(bench)
+
+
+@pytest.mark.parametrize("name", ["mirror", "elector"])
+def test_a_member_can_decline_to_stand_by(start, name):
+    bench = start(max_memory="10GB", **{name: False})
+    assert bench.tell(GroupStage.TRAINING, **TRUSTED) == MemberState.TRAINING
+    assert not bench.standbys
+    assert bench.learners[-1].config.max_memory == 10 * GB
+    assert standby_of(bench) == StandbyState.FAILED
+    assert obstacle_of(bench) == f"declines to stand by; it must join again without --no-{name}"
+
+
+def test_a_member_that_declines_keeps_its_result_and_is_waited_for(start, lose_owner, monkeypatch):
+    finish_alone(start(), lose_owner, monkeypatch)
+    bench = start(mirror=False)
+    bench.tell(GroupStage.TRAINING, run=2, awaited=[RUN])
+    bench.learners[-1].leave = lambda: None  # it is slow to leave, so the member has not turned to the result yet
+    bench.tell(GroupStage.FINISHED, **TRUSTED)
+    assert not bench.standbys
+    assert standby_of(bench) == StandbyState.NONE
+    assert "declines" in obstacle_of(bench)
+    assert bench.member.report()["kept"] == {RUN: True}
+
+
+@pytest.mark.parametrize(("given", "memory"), [({}, 10 * GB), ({"max_memory": "15GB"}, 15 * GB)])
+def test_a_volunteers_limits_cover_learner_and_standby_together(start, machine, given, memory):
+    bench = start(volunteer=True, **given)
+    bench.tell(GroupStage.TRAINING, **TRUSTED)
+    learner = bench.learners[-1]
+    standby = peer_config_from(bench.standbys[-1].order.settings)
+    assert standby.volunteer
+    assert standby.max_memory == 0.4 * memory
+    assert learner.config.max_memory == 0.6 * memory
+    assert standby.max_disk == 40 * GB
+    assert learner.order.settings["max_disk"] == 60 * GB
+    assert learner.order.download_limit == BASES_BYTES
+
+
+def test_a_volunteers_disk_limit_grows_when_space_is_freed(start, machine):
+    bench = start(volunteer=True)
+    machine.free = 400 * GB
+    bench.tell(GroupStage.TRAINING, **TRUSTED)
+    assert bench.standbys[-1].order.settings["max_disk"] == 80 * GB
+
+
+def test_the_ranks_of_a_machine_share_its_memory_limit(start, machine):
+    bench = start(volunteer=True, node=SimpleNamespace(local_size=4))
+    bench.tell(GroupStage.TRAINING, **SHARED)
+    assert bench.learners[-1].config.max_memory == 2.5 * GB
+
+
+def test_a_standby_does_not_inherit_the_limits_of_an_earlier_join(start):
+    for settings in ({"max_disk": "2MB", "max_memory": "1GB"}, {}):
+        bench = start(**settings)
+        bench.tell(GroupStage.TRAINING, **TRUSTED)
+        order = bench.standbys[-1].order
+        config = with_stored_settings(RunDir(order.run_dir), peer_config_from(order.settings))
+    assert config.max_disk == config.max_memory == 0
+
+
+def test_a_waiting_result_counts_towards_the_default_limit_of_other_runs_only(start, machine, lose_owner, monkeypatch):
+    bench = start()
+    finish_alone(bench, lose_owner, monkeypatch)
+    (bench.root / f"group-run-{RUN}/standby/chain.jsonl").write_bytes(bytes(10**6))
+    bench.tell(GroupStage.TRAINING, run=2, **TRUSTED | {"ongoing": run_id(2)})
+    assert bench.standbys[-1].order.download_limit == BASES_BYTES - 10**6
+    bench.tell(GroupStage.FINISHED, **TRUSTED)
+    assert bench.standbys[-1].run == RUN
+    assert bench.standbys[-1].order.download_limit is None
+
+
+def test_the_state_of_a_standby_that_has_stopped_counts_towards_the_learners_disk(start):
+    bench = start(max_disk="10MB")
+    bench.tell(GroupStage.TRAINING, **TRUSTED)
+    (bench.root / f"group-run-{RUN}/standby/chain.jsonl").write_bytes(bytes(10**6))
+    bench.tell(GroupStage.TRAINING, **SHARED)
+    assert bench.learners[-1].order.settings["max_disk"] == 9 * 10**6

@@ -60,6 +60,7 @@ def test_what_was_not_said_is_left_to_the_standby() -> None:
 @pytest.mark.parametrize("name", sorted(set(PeerConfig.model_fields) - LEARNER_ONLY_SETTINGS))
 def test_every_setting_that_is_not_about_training_gets_there(name: str) -> None:
     said = {
+        "volunteer": True,
         "announce": "learner.example:31340",
         "host": "0.0.0.0",
         "port": 1,
