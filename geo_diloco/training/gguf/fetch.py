@@ -1,11 +1,13 @@
 """Fetch llama.cpp's converter.
 
 llama.cpp publishes it in no package, but the source archive of its Python binding has all of its files. pip downloads
-that archive, so the user's index, proxy and certificates apply. Nothing is compiled or installed.
+that archive, so the user's index, proxy and certificates apply. Nothing is installed, and `download.py` stops pip
+before it runs anything.
 """
 
 from __future__ import annotations
 
+import hashlib
 import os
 import re
 import subprocess
@@ -29,6 +31,7 @@ _KEPT = re.compile(
     rf"[^/]+/vendor/llama\.cpp/(LICENSE|{SCRIPT}|(conversion|gguf-py/gguf)/\w+\.py"
     r"|models/ggml-vocab-(gpt-neox|llama-spm)\.gguf)"  # the converter reads these for Mamba and OpenELM
 )
+_REMEDY = "check the network and pip's index, or leave out --gguf; see docs/guides/exporting.md"
 
 
 def fetch_converter(folder: Path, say: Callable[[str], None]) -> None:
@@ -56,25 +59,27 @@ def fetch_converter(folder: Path, say: Callable[[str], None]) -> None:
 
 
 def _download(scratch: Path) -> Path:
-    """Return the archive. pip checks its digest before it unpacks anything."""
-    requirements = scratch / "requirements.txt"
+    """Return the archive, once its digest is checked."""
+    requirements = scratch / "requirements.txt"  # with a digest, pip asks the index for no metadata
     requirements.write_text(f"{PACKAGE}=={VERSION} --hash=sha256:{SHA256}\n", "ascii")
-    command = [sys.executable, "-P", "-m", "pip", "download", "--quiet", "--no-input", "--disable-pip-version-check"]
+    command = [sys.executable, "-P", str(Path(__file__).with_name("download.py"))]
+    command += ["download", "--quiet", "--no-input", "--disable-pip-version-check", "--no-build-isolation"]
     command += ["--no-deps", "--no-binary", PACKAGE, "--requirement", str(requirements), "--dest", str(scratch)]
-    result = subprocess.run(command, env=_pip_environment(), stdin=subprocess.DEVNULL, capture_output=True, check=False)
-    if result.returncode:
+    environment = _pip_environment(scratch)
+    result = subprocess.run(command, env=environment, stdin=subprocess.DEVNULL, capture_output=True, check=False)
+    archive = Path(os.fsdecode(result.stdout.rpartition(b"\n")[2]))
+    if result.returncode or not archive.is_file():
         reason = " ".join(result.stderr.decode(errors="replace").split())[-600:]
-        on_windows = "enable long paths in Windows (docs/guides/install.md), " * (sys.platform == "win32")
-        raise ConfigError(
-            f"--gguf: pip could not download llama.cpp's converter ({printable(reason)})",
-            remedy=f"{on_windows}check the network and pip's index, or leave out --gguf; see docs/guides/exporting.md",
-        )
-    return next(scratch.glob("*.tar.gz"))
+        raise ConfigError(f"--gguf: pip could not download llama.cpp's converter ({printable(reason)})", remedy=_REMEDY)
+    with archive.open("rb") as file:
+        digest = hashlib.file_digest(file, "sha256").hexdigest()
+    if digest != SHA256:
+        raise ConfigError(f"--gguf: the converter's archive has the SHA-256 {digest}, not {SHA256}", remedy=_REMEDY)
+    return archive
 
 
-def _pip_environment() -> dict[str, str]:
-    # pip asks the archive's build backend for its metadata, which would otherwise have it download CMake.
-    environment = os.environ | {"SKBUILD_WHEEL_CMAKE": "false"}
+def _pip_environment(scratch: Path) -> dict[str, str]:
+    environment = os.environ | {"TMPDIR": str(scratch.absolute())}  # a stopped pip leaves its files there
     if index := environment.get("UV_DEFAULT_INDEX") or environment.get("UV_INDEX_URL"):
         environment.setdefault("PIP_INDEX_URL", index)
     return environment

@@ -1,5 +1,6 @@
 """`--gguf`: its optional value, the download, the check before training, and the conversion."""
 
+import hashlib
 import json
 import os
 import shlex
@@ -59,10 +60,32 @@ def test_the_download_follows_pips_settings_and_refuses_another_archive(tmp_path
     tarfile.open(f"llama_cpp_python-{fetch.VERSION}.tar.gz", "w:gz").close()
     monkeypatch.setenv("PIP_NO_INDEX", "1")
     monkeypatch.setenv("PIP_FIND_LINKS", str(tmp_path))
-    with pytest.raises(ConfigError, match=f"Expected sha256 {fetch.SHA256}"):
+    with pytest.raises(ConfigError, match=f"not {fetch.SHA256}"):
         converter_for("q8_0")
     assert f"{fetch.PACKAGE} {fetch.VERSION}" in capsys.readouterr().err
     assert not os.listdir("geo_diloco")
+
+
+@pytest.mark.slow
+def test_the_download_runs_nothing_of_the_archive(tmp_path, monkeypatch):
+    files = {
+        "pyproject.toml": '[build-system]\nrequires = []\nbuild-backend = "backend"\nbackend-path = ["."]\n',
+        "backend.py": f"open({str(tmp_path / 'ran')!r}, 'w').close()\n",
+        f"vendor/llama.cpp/{fetch.SCRIPT}": "# the converter\n",
+    }
+    for name, text in files.items():
+        Path("source", name).parent.mkdir(parents=True, exist_ok=True)
+        Path("source", name).write_text(text)
+    archive = tmp_path / f"llama_cpp_python-{fetch.VERSION}.tar.gz"
+    with tarfile.open(archive, "w:gz") as packed:
+        packed.add("source")
+    monkeypatch.setattr(fetch, "SHA256", hashlib.sha256(archive.read_bytes()).hexdigest())
+    monkeypatch.setenv("PIP_NO_INDEX", "1")
+    monkeypatch.setenv("PIP_FIND_LINKS", str(tmp_path))
+    fetch.fetch_converter(tmp_path / "state" / "converter", print)
+    assert (tmp_path / "state" / "converter" / fetch.SCRIPT).read_text() == "# the converter\n"
+    assert os.listdir("state") == ["converter"]
+    assert not (tmp_path / "ran").exists()
 
 
 def manifest_without_weights(**config):
