@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import sys
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -26,10 +27,30 @@ app = typer.Typer(
     rich_markup_mode=None,
 )
 AsJson = Annotated[bool, typer.Option("--json", help="Print the result as JSON.")]
+Yes = Annotated[bool, typer.Option("--yes", help="Do not ask before a model or merged work is lost.")]
 
 
 def warn(text: str) -> None:
     say(f"warning: {text}", err=True)
+
+
+def _may_lose(losses: Sequence[str], action: str, *, yes: bool) -> bool:
+    """Say what the action would lose, and ask whether to go on. Raises ConfigError if nobody can answer."""
+    from geo_diloco.common.observability import printable
+
+    if not losses:
+        return True
+    warning = printable(f"{action} would lose {', and '.join(losses)}")
+    if not yes and (sys.stdin is None or not sys.stdin.isatty()):
+        raise ConfigError(
+            f"{warning}, so nothing was changed",
+            remedy="to keep that, the owner first repeats the run's command; to give it up, add --yes",
+        )
+    warn(f"{warning}. To keep that, the owner first repeats the run's command.")
+    if yes or typer.confirm("Give it up?", err=True):
+        return True
+    say("nothing was changed", err=True)
+    return False
 
 
 @app.command()
@@ -95,6 +116,7 @@ def members(
 
 def _table(found: Sequence[Mapping[str, Any]]) -> str:
     from geo_diloco.common.observability import printable
+    from geo_diloco.groups.folder import SHORT_ID
 
     rows = [("ID", "NAME", "DEVICE", "RUNS", "TOKENS", "TRUSTED", "STATE")]
     for each in found:
@@ -103,8 +125,11 @@ def _table(found: Sequence[Mapping[str, Any]]) -> str:
             state += "; holds a finished model, which its command collects"
         elif each["stands_by"]:
             state += "; can serve the run"
+        if each["standby_obstacle"]:
+            state += f"; it {each['standby_obstacle']}"
         counts = str(each["runs"]), f"{each['tokens']:,}"
-        rows.append((each["id"][:8], each["name"], each["device"], *counts, "yes" if each["trusted"] else "no", state))
+        trusted = "yes" if each["trusted"] else "no"
+        rows.append((each["id"][:SHORT_ID], each["name"], each["device"], *counts, trusted, state))
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     return "\n".join(printable("  ".join(map(str.ljust, row, widths)).rstrip()) for row in rows)
 
@@ -114,18 +139,28 @@ def trust(
     name: Annotated[str, typer.Argument(help="The group's name.")],
     members: Annotated[list[str], typer.Argument(help="The members' names or ids, from `group members`.")],
     revoke: Annotated[bool, typer.Option("--revoke", help="Take the trust back, also in the current run.")] = False,
+    yes: Yes = False,
 ) -> None:
     """Let members take over as the syncer, so that your runs go on while this machine is off.
 
     A trusted member merges everybody's work, and keeps the model until you collect it. It could spoil that model.
     """
     from geo_diloco.common.observability import printable
-    from geo_diloco.groups.admin import change_trust
+    from geo_diloco.groups.admin import find_members, revoke_in_awaited_runs, trust_members
     from geo_diloco.groups.folder import GroupFolder
+    from geo_diloco.groups.stakes import losses_without
 
-    change_trust(GroupFolder.existing(name), members, is_trusted=not revoke, warn=warn)
-    names = printable(", ".join(members))
-    answer(f"{names} may no longer take over" if revoke else f"{names} may now take over the runs of {name}")
+    folder = GroupFolder.existing(name)
+    found = find_members(folder, members, warn)
+    if not revoke:
+        answer("\n".join(map(printable, trust_members(folder, list(found)))))
+        return
+    machines = " and ".join(member.describe(key) for key, member in found.items())
+    if not _may_lose(losses_without(folder, found), f"taking the trust from {machines}", yes=yes):
+        raise typer.Exit(1)
+    folder.trust(list(found), is_trusted=False)
+    revoke_in_awaited_runs(folder, warn)
+    answer(f"{machines} may no longer take over")
 
 
 @app.command()
@@ -133,24 +168,28 @@ def remove(
     name: Annotated[str, typer.Argument(help="The group's name, which you may leave out if you have only one.")],
     member: Annotated[str | None, typer.Argument(help="The member's name or id, from `group members`.")] = None,
     as_json: AsJson = False,
+    yes: Yes = False,
 ) -> None:
     """Remove a member from the current run and all later ones.
 
     The invite is replaced, so that it cannot return. The other members stay.
     """
-    from geo_diloco.common.observability import printable
-    from geo_diloco.groups.admin import revoke_in_detached_run
+    from geo_diloco.groups.admin import find_members, revoke_in_awaited_runs
     from geo_diloco.groups.folder import GroupFolder
+    from geo_diloco.groups.stakes import losses_without
 
     folder = GroupFolder.existing(None if member is None else name)
-    removed = folder.remove_member(name if member is None else member)
-    revoke_in_detached_run(folder, warn)
+    ((key, removed),) = find_members(folder, [name if member is None else member], warn).items()
+    if not _may_lose(losses_without(folder, [key]), f"removing {removed.describe(key)}", yes=yes):
+        raise typer.Exit(1)
+    folder.remove_member(key)
+    revoke_in_awaited_runs(folder, warn)
     invite = folder.invite().to_string()
     if as_json:
-        answer(json.dumps({"removed": removed.name, "invite": invite}))
+        answer(json.dumps({"removed": removed.name, "id": key, "device": removed.device, "invite": invite}))
         return
     answer(
-        f"removed {printable(removed.name)}. The other members stay, but new ones need this new invite:\n\n"
+        f"removed {removed.describe(key)}. The other members stay, but new ones need this new invite:\n\n"
         f"  geo-diloco join {invite}"
     )
 
@@ -160,6 +199,7 @@ def leave(
     name: Annotated[
         str | None, typer.Argument(help="The group's name, or the folder of `join --run-dir`. [default: the only one]")
     ] = None,
+    yes: Yes = False,
 ) -> None:
     """Take this machine out of a group for good.
 
@@ -169,6 +209,12 @@ def leave(
     from geo_diloco.groups.membership import MemberFolder
 
     membership = MemberFolder.existing(name)
+    losses = [
+        f"{'the finished model' if is_finished else 'what may be the only copy'} of run {run[:8]}"
+        for run, is_finished in membership.waiting_runs().items()
+    ]
+    if not _may_lose(losses, f"leaving {membership.invite.name}", yes=yes):
+        raise typer.Exit(1)
     leave_group(membership)
     answer(f"this machine has left {membership.invite.name}")
 

@@ -135,6 +135,7 @@ def remove(
     group, use `group remove`.
     """
     from geo_diloco.common.observability import printable, size_text
+    from geo_diloco.groups.folder import held_runs
     from geo_diloco.node.folder.rundir import RunDir, read_manifest
     from geo_diloco.tools.admin.runs import check_stopped, find_run, local_runs, remove_run
 
@@ -145,7 +146,10 @@ def remove(
         found = find_run(run, prefer_running=False)
     check_stopped(found)
     what = f"run {found.run[:8]} ({printable(found.name)}, {size_text(found.summary()['bytes'])})"
-    if (losses := found.losses()) and not yes:
+    losses = found.losses()
+    if found.run in held_runs():
+        losses.append("the only way to collect the model or the work that a member of its group holds")
+    if losses and not yes:
         warning = f"removing {what} deletes {', and '.join(losses)}"
         if sys.stdin is None or not sys.stdin.isatty():
             raise ConfigError(f"{warning}; to go on, run `geo-diloco remove {found.run[:12]} --yes`")

@@ -4,18 +4,27 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from typing import Any
 
 from geo_diloco.config import PeerConfig, split_announce
-from geo_diloco.errors import ConfigError, GeoDilocoError
-from geo_diloco.groups.folder import GroupAddress, GroupFolder, MemberSighting, taking_turns
+from geo_diloco.errors import ConfigError, DirectoryError, GeoDilocoError
+from geo_diloco.groups.folder import (
+    NEEDS_UPGRADE,
+    GroupAddress,
+    GroupFolder,
+    GroupRecord,
+    MemberRecord,
+    MemberSighting,
+    taking_turns,
+    why_no_standby,
+)
 from geo_diloco.groups.host import GroupHost
-from geo_diloco.groups.runs.crew import revoke_lost_rights
-from geo_diloco.manifest import RunId
+from geo_diloco.groups.rights import revoke_lost_rights
+from geo_diloco.groups.stakes import founder_folders
 from geo_diloco.node.addresses.invites import lan_addresses
 from geo_diloco.node.addresses.settings import address_warning, relay_of
-from geo_diloco.node.folder.finished import local_folders
+from geo_diloco.node.folder.rundir import is_held
 from geo_diloco.node.startup.relay import check_relay
 from geo_diloco.runtime.net.port_mapping import UpnpRouter
 from geo_diloco.runtime.wire.group import GroupStage, MemberState
@@ -68,9 +77,8 @@ def _direct_address(config: PeerConfig, *, port_mapping: bool, warn: Callable[[s
     return GroupAddress(host=announce, port=port, port_mapping=port_mapping, contacts=contacts)
 
 
-def list_members(folder: GroupFolder, warn: Callable[[str], None]) -> list[dict[str, Any]]:
-    """Describe the members. Unless a run serves the group, serve it until all have checked in."""
-
+def _call_roll(folder: GroupFolder, warn: Callable[[str], None]) -> None:
+    """Unless a run serves the group, serve it until all members have checked in."""
     with ExitStack() as stack:
         try:
             stack.enter_context(taking_turns(folder.turn, _give_up))
@@ -81,6 +89,11 @@ def list_members(folder: GroupFolder, warn: Callable[[str], None]) -> list[dict[
             pass
         except ConfigError as error:
             warn(f"the members can't be asked: {error}")
+
+
+def list_members(folder: GroupFolder, warn: Callable[[str], None]) -> list[dict[str, Any]]:
+    """Ask the members, and describe them."""
+    _call_roll(folder, warn)
     sightings = folder.sightings()
     rows = []
     record = folder.read()
@@ -98,30 +111,65 @@ def list_members(folder: GroupFolder, warn: Callable[[str], None]) -> list[dict[
                 "tokens": member.tokens,
                 "trusted": member.is_trusted,
                 "stands_by": seen.stands_by(seen.run),
-                "holds_model": seen.is_online and any(seen.kept.get(run) for run in record.awaited),
+                "holds_model": any(map(member.holds_model, record.awaited)),
+                "standby_obstacle": _obstacle(record, member, seen) if member.is_trusted else "",
             }
         )
     return sorted(rows, key=lambda row: str(row["name"]))
 
 
-def change_trust(folder: GroupFolder, members: Sequence[str], *, is_trusted: bool, warn: Callable[[str], None]) -> None:
-    """Raises ConfigError for a name that is no member's."""
-    try:
-        folder.trust(members, is_trusted=is_trusted)
-    except ConfigError:  # a machine is listed only once it has met the owner
-        list_members(folder, warn)
-        folder.trust(members, is_trusted=is_trusted)
-    if not is_trusted:
-        revoke_in_detached_run(folder, warn)
+def _obstacle(record: GroupRecord, member: MemberRecord, seen: MemberSighting) -> str:
+    """Say why a member can't take over, unless that is only because it is offline or resting."""
+    if member.is_outdated:
+        return NEEDS_UPGRADE
+    if not seen.is_online or seen.state == MemberState.RESTING:
+        return ""
+    return why_no_standby(member, seen, has_relay=bool(record.address.relay))
 
 
-def revoke_in_detached_run(folder: GroupFolder, warn: Callable[[str], None]) -> None:
-    """Apply the members' rights to a run that goes on without this machine. A command that serves it does so too."""
-    with suppress(_Served), taking_turns(folder.turn, _give_up):
-        record = folder.read()
-        folders = local_folders(RunId(record.ongoing)) if record.ongoing else []
-        for each in (each for each in folders if each.key.exists()):
+def find_members(folder: GroupFolder, wanted: Sequence[str], warn: Callable[[str], None]) -> dict[str, MemberRecord]:
+    """Return the members with these names or ids, by their ids. Raises ConfigError.
+
+    All are asked first, since a machine is known only once it has met the owner, and another may have taken its name.
+    """
+    _call_roll(folder, warn)
+    record = folder.read()
+    everybody = record.members | record.departed
+    keys = [folder.find(record, each) for each in wanted]
+    return {key: everybody[key] for key in keys}
+
+
+def trust_members(folder: GroupFolder, keys: Sequence[str]) -> list[str]:
+    """Trust the members with these ids, and say what has changed. Raises ConfigError."""
+    folder.trust(keys, is_trusted=True)
+    record = folder.read()
+    sightings = folder.sightings()
+    lines = []
+    for key in keys:
+        member = record.members[key]
+        obstacle = _obstacle(record, member, sightings.get(key, MemberSighting()))
+        outcome = f"is trusted, but {obstacle}" if obstacle else f"may now take over the runs of {folder.name}"
+        lines.append(f"{member.describe(key)} {outcome}")
+    is_unfinished = bool(record.ongoing) and record.ongoing not in record.waiting_models()
+    is_detached = is_unfinished and not any(is_held(each.root) for each in founder_folders(record.ongoing))
+    if is_detached and not set(keys) <= record.holders(record.ongoing).keys():
+        lines.append("In the run that goes on without this machine, that holds once you repeat its command.")
+    return lines
+
+
+def revoke_in_awaited_runs(folder: GroupFolder, warn: Callable[[str], None]) -> None:
+    """Apply the members' rights to each run of which a member may have a copy, whatever other command is running.
+
+    No member serves any other run. The command that serves or resumes such a run applies them.
+    """
+    record = folder.read()
+    for run in reversed(record.awaited):
+        is_served = run == record.ongoing and run not in record.waiting_models()
+        for each in founder_folders(run):
             try:
-                revoke_lost_rights(each.root, record)
+                revoke_lost_rights(each.root, record.members, is_served=is_served)
+            except DirectoryError:
+                if is_served:
+                    warn(f"no machine of run {run[:8]} answers, so they learn of this when its command reaches them")
             except GeoDilocoError as error:
-                warn(f"the current run will learn of this when you repeat its command: {error.problem}")
+                warn(f"nothing was revoked in run {run[:8]}, and its command will try again: {error}")

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import re
 import secrets
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from typing import Any
 
-from pydantic import BaseModel, TypeAdapter, ValidationError
+from pydantic import BaseModel, TypeAdapter, ValidationError, model_validator
 
 from geo_diloco import system
 from geo_diloco.common.observability import printable
@@ -21,8 +23,13 @@ from geo_diloco.runtime.wire.identity import Identity
 ONLINE_S = 10.0
 """A member counts as offline this long after its last check-in."""
 ID_PREFIX_MIN = 6
+SHORT_ID = 8
+"""The characters of an id that commands print."""
+MEMBERS_MAX = 128
 PEERS_KEPT = 64
+NEEDS_UPGRADE = "needs a newer geo-diloco, 0.13.0 or later"
 _LOCK_POLL_S = 0.2
+_PRINTED_ID = re.compile(rf"[0-9a-f]{{{SHORT_ID}}}|[0-9a-f]{{64}}")
 
 
 class GroupAddress(BaseModel):
@@ -35,8 +42,19 @@ class GroupAddress(BaseModel):
     contacts: tuple[str, ...] = ()
 
 
+class RunCopy(BaseModel):
+    """What the owner knows of the state that a member's standby keeps of one run."""
+
+    address: str = ""
+    """Where that standby last served."""
+    is_finished: bool = False
+    may_be_ahead: bool = True
+    """False if the owner has followed the run until it stopped it for everybody."""
+
+
 class MemberRecord(BaseModel):
     name: str
+    """As at its admission, so that it cannot take another's place later."""
     device: str = ""
     has_gpu: bool = False
     earlier_runs: int = 0
@@ -48,8 +66,18 @@ class MemberRecord(BaseModel):
     peers: list[str] = []
     """The ids of its newest learners, which may have left by the time that the owner returns."""
     is_trusted: bool = False
-    standby_address: str = ""
-    """Where its standby last served."""
+    is_outdated: bool = False
+    """Whether its release can neither vote, stand by nor follow another syncer."""
+    copies: dict[str, RunCopy] = {}
+    """By awaited run."""
+
+    def holds_model(self, run: str) -> bool:
+        return run in self.copies and self.copies[run].is_finished
+
+    def describe(self, key: str) -> str:
+        """Name the machine, given its id, so that it cannot be mistaken for another."""
+        facts = ", ".join(filter(None, [f"id {key[:SHORT_ID]}", self.device]))
+        return printable(f"{self.name} ({facts})")
 
     @property
     def runs(self) -> int:
@@ -77,27 +105,64 @@ class GroupRecord(BaseModel):
     secret: str
     address: GroupAddress
     members: dict[str, MemberRecord] = {}
+    departed: dict[str, MemberRecord] = {}
+    """The latest members that have left by themselves. They can return with the invite, so they can be removed."""
     ongoing: str = ""
     awaited: list[str] = []
     """As in `Announcement`."""
 
-    def standby_addresses(self) -> list[str]:
-        return [each.standby_address for each in self.members.values() if each.is_trusted and each.standby_address]
+    @model_validator(mode="before")
+    @classmethod
+    def _read_standby_addresses(cls, stored: Any) -> Any:
+        """0.13.0 stored one address for each member, in the newest run. Any trusted one may hold the earlier runs."""
+        with suppress(AttributeError, KeyError, TypeError, ValueError):  # the validation reports what is wrong
+            *earlier, newest = stored["awaited"]
+            for member in (each for each in stored["members"].values() if "copies" not in each):
+                member["copies"] = {run: {} for run in earlier if member.get("is_trusted")}
+                if address := member.get("standby_address"):
+                    member["copies"][newest] = {"address": address}
+        return stored
+
+    def holders(self, run: str) -> dict[str, MemberRecord]:
+        """Return the trusted members that have a copy of the run."""
+        return {key: each for key, each in self.members.items() if each.is_trusted and run in each.copies}
+
+    def standby_addresses(self, run: str) -> list[str]:
+        addresses = [each.copies[run].address for each in self.holders(run).values()]
+        return list(filter(None, addresses))
+
+    def waiting_models(self) -> list[str]:
+        """Return the runs whose finished model a trusted member holds."""
+        return [run for run in self.awaited if any(each.holds_model(run) for each in self.holders(run).values())]
 
     def share(self, run: str) -> None:
-        """Note that a member stands by for the run."""
+        """Note that a member stands by for the run. To make room, forget the oldest run that has least to lose."""
         self.ongoing = run
-        if run not in self.awaited:
-            self.awaited = [*self.awaited, run][-AWAITED_MAX:]
-            for each in self.members.values():
-                each.standby_address = ""
+        if run in self.awaited:
+            return
+        if len(self.awaited) >= AWAITED_MAX:
+            models = self.waiting_models()
+            self._forget(min(self.awaited, key=lambda each: (each in models, bool(self.holders(each)))))
+        self.awaited = [*self.awaited, run]
 
     def settle(self, run: str, *, has_everything: bool) -> None:
         """Note that the run has finished, or that its owner has stopped it."""
         if self.ongoing == run:
             self.ongoing = ""
         if has_everything and run in self.awaited:
-            self.awaited.remove(run)
+            self._forget(run)
+
+    def dismiss(self, key: str) -> None:
+        """Note that a member has left. If it returns, it must be trusted anew."""
+        if member := self.members.pop(key, None):
+            member.is_trusted = False
+            member.copies = {}
+            self.departed = dict([*self.departed.items(), (key, member)][-MEMBERS_MAX:])
+
+    def _forget(self, run: str) -> None:
+        self.awaited.remove(run)
+        for member in self.members.values():
+            member.copies.pop(run, None)
 
 
 class MemberSighting(BaseModel):
@@ -109,10 +174,9 @@ class MemberSighting(BaseModel):
     run: str = ""
     has_seen_end: bool = False
     standby: str = StandbyState.UNABLE
+    standby_obstacle: str = ""
     has_address: bool = False
     kept: dict[str, bool] = {}
-    needs_owner: bool = False
-    """Whether its release can neither vote nor follow another syncer."""
 
     def stands_by(self, run: str) -> bool:
         states = (StandbyState.CHANGING, StandbyState.RUNNING, StandbyState.COMPLETE)
@@ -121,6 +185,21 @@ class MemberSighting(BaseModel):
     @property
     def is_online(self) -> bool:
         return self.state != MemberState.OFFLINE and time.time() - self.at < ONLINE_S
+
+
+def why_no_standby(member: MemberRecord, seen: MemberSighting, *, has_relay: bool) -> str:
+    """Say why a trusted member can't take over, as far as it has reported that. The words follow its name."""
+    if not seen.is_online:
+        return "is offline"
+    if seen.state == MemberState.RESTING:
+        return f"is resting ({seen.detail})"
+    if member.is_outdated:
+        return NEEDS_UPGRADE
+    if not (seen.has_address or has_relay):
+        return "must join with --announce or --relay, since this group has no relay"
+    if seen.standby == StandbyState.FAILED and not seen.standby_obstacle:  # as in 0.13.0
+        return "could not stand by; its terminal says why, and it tries again when its user repeats `join`"
+    return seen.standby_obstacle
 
 
 _SIGHTINGS = TypeAdapter(dict[str, MemberSighting])
@@ -205,23 +284,38 @@ class GroupFolder:
     def remove_member(self, wanted: str) -> MemberRecord:
         """Remove a member, given its name or id. The invite changes, because that member could return with it."""
         with self.editing() as record:
-            key = self._find(record, wanted)
+            key = self.find(record, wanted)
             record.secret = _new_secret()
-            return record.members.pop(key)
+            return record.members.pop(key, None) or record.departed.pop(key)
 
     def trust(self, wanted: Sequence[str], *, is_trusted: bool) -> None:
         """Let members take over as the syncer, or not any more. Raises ConfigError, and then changes nothing."""
         with self.editing() as record:
-            for each in wanted:
-                record.members[self._find(record, each)].is_trusted = is_trusted
+            for key in [self.find(record, each) for each in wanted]:
+                if key in record.members:
+                    record.members[key].is_trusted = is_trusted
+                elif is_trusted:
+                    problem = f"{record.departed[key].describe(key)} has left {self.name}"
+                    raise ConfigError(problem, remedy="trust it once it has joined again")
 
-    def _find(self, record: GroupRecord, wanted: str) -> str:
-        found = [key for key, each in record.members.items() if each.name == wanted]
-        found = found or [key for key in record.members if len(wanted) >= ID_PREFIX_MIN and key.startswith(wanted)]
-        if len(found) != 1:
-            problem = f"{len(found) or 'no'} members of {self.name} match {printable(wanted[:64])!r}"
+    def find(self, record: GroupRecord, wanted: str) -> str:
+        """Return the id of the one member, present or else departed, with this id or name. Raises ConfigError.
+
+        Members choose their names, so the forms in which ids are printed are never taken for a name.
+        """
+        everybody = record.members | record.departed
+        found = [key for key in everybody if len(wanted) >= ID_PREFIX_MIN and key.startswith(wanted)]
+        if not _PRINTED_ID.fullmatch(wanted):
+            named = [key for key, each in everybody.items() if each.name == wanted and key not in found]
+            found += [key for key in named if key in record.members] or named
+        if len(found) == 1:
+            return found[0]
+        problem = f"{len(found) or 'no'} members of {self.name} match {printable(wanted[:64])!r}"
+        if not found:
             raise ConfigError(problem, remedy=f"give a name or an id from `geo-diloco group members {self.name}`")
-        return found[0]
+        machines = ", ".join(everybody[key].describe(key) for key in found[:4])
+        remedy = f"give an id; `geo-diloco group members {self.name} --json` has them in full"
+        raise ConfigError(f"{problem}: {machines}", remedy=remedy)
 
     def sightings(self) -> dict[str, MemberSighting]:
         with suppress(OSError, ValidationError):
@@ -248,11 +342,24 @@ class GroupFolder:
 
 def ongoing_runs() -> set[str]:
     """Return the runs that the members of this machine's groups go on with while their owner is away."""
+    return {record.ongoing for record in _records()} - {""}
+
+
+def held_runs() -> set[str]:
+    """Return the runs of which members of this machine's groups may hold work that it has not collected."""
     runs = set()
+    for record in _records():
+        for member in (each for each in record.members.values() if each.is_trusted):
+            runs |= {run for run, copy in member.copies.items() if copy.is_finished or copy.may_be_ahead}
+    return runs
+
+
+def _records() -> list[GroupRecord]:
+    records = []
     for path in state_root().glob("groups/*/group.json"):
         with suppress(ConfigError, RunDirError):
-            runs.add(GroupFolder(path.parent.name).read().ongoing)
-    return runs - {""}
+            records.append(GroupFolder(path.parent.name).read())
+    return records
 
 
 def _new_secret() -> str:

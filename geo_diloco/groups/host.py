@@ -12,7 +12,15 @@ from typing import Any
 from geo_diloco.common.proxies import ConnectError
 from geo_diloco.common.relay_address import RelayAddress
 from geo_diloco.errors import ConfigError, RunDirError
-from geo_diloco.groups.folder import GroupAddress, GroupFolder, GroupRecord, MemberRecord, MemberSighting
+from geo_diloco.groups.folder import (
+    MEMBERS_MAX,
+    GroupAddress,
+    GroupFolder,
+    GroupRecord,
+    MemberRecord,
+    MemberSighting,
+    RunCopy,
+)
 from geo_diloco.groups.member import SEARCH_S
 from geo_diloco.node.api.thread import NodeThread
 from geo_diloco.runtime.discovery.addresses import wildcard_socket
@@ -22,7 +30,6 @@ from geo_diloco.runtime.server.relayed import setting_error
 from geo_diloco.runtime.server.responses import Refusal
 from geo_diloco.runtime.wire.group import STANDBYS_MAX, Announcement, CheckIn, GroupStage, MemberState, admission_proof
 
-MEMBERS_MAX = 128
 ROLL_CALL_S = SEARCH_S + 2.0
 """After this long, every member that is running has found the owner."""
 SAVE_S = 1.0
@@ -125,9 +132,12 @@ class GroupHost:
     def _answer(self, check_in: CheckIn) -> Announcement:
         key = check_in.member
         reply: dict[str, Any] = {"group": check_in.group, "member": key, "nonce": check_in.nonce}
+        seen = MemberSighting(**check_in.model_dump(include=set(MemberSighting.model_fields)), at=time.time())
         try:
             with self.folder.editing() as record:
                 is_member = _admit(record, check_in)
+                if is_member and seen.is_online:  # a member that stops reports nothing else
+                    _note_copies(record.members[key], seen, record.awaited)
         except RunDirError as error:
             self._warn(str(error))
             raise Refusal(503, "not-now", "the group's folder can't be read") from error
@@ -135,9 +145,7 @@ class GroupHost:
             self._sightings.pop(key, None)
             self._told.pop(key, None)
             return Announcement(**reply, stage=GroupStage.REFUSED)
-        reported = check_in.model_dump(include=set(MemberSighting.model_fields))
-        needs_owner = "standby" not in check_in.model_fields_set
-        self._sightings[key] = MemberSighting(**reported, at=time.time(), needs_owner=needs_owner)
+        self._sightings[key] = seen
         if time.monotonic() - self._saved_at >= SAVE_S:
             self._save()
         notice = self.notice
@@ -156,7 +164,7 @@ class GroupHost:
             invite=invite,
             bases={**notice.bases},
             standby_invite=notice.standby_invites.get(key, "") if is_trusted else "",
-            standbys=record.standby_addresses()[:STANDBYS_MAX] if record.ongoing == notice.run else [],
+            standbys=record.standby_addresses(notice.run)[:STANDBYS_MAX] if record.ongoing == notice.run else [],
         )
 
     def _save(self) -> None:
@@ -170,18 +178,28 @@ def _admit(record: GroupRecord, check_in: CheckIn) -> bool:
     """Update the record from a check-in, and return whether its sender is a member."""
     key = check_in.member
     if check_in.state == MemberState.LEFT:
-        record.members.pop(key, None)
+        record.dismiss(key)
         return False
     if key not in record.members:
         has_invite = hmac.compare_digest(check_in.proof, admission_proof(record.secret, key))
         if not has_invite or len(record.members) >= MEMBERS_MAX:
             return False
-        record.members[key] = MemberRecord(name=check_in.name)
+        record.members[key] = record.departed.pop(key, None) or MemberRecord(name=check_in.name)
     member = record.members[key]
-    member.name = check_in.name
     member.device = check_in.device
     member.has_gpu = check_in.has_gpu
+    member.is_outdated = "standby" not in check_in.model_fields_set
     return True
+
+
+def _note_copies(member: MemberRecord, seen: MemberSighting, awaited: list[str]) -> None:
+    """Remember what a member holds, because it may be offline when the owner comes to collect that."""
+    for run in awaited:
+        may_hold = member.is_trusted or run in member.copies
+        if run in seen.kept and may_hold:
+            member.copies.setdefault(run, RunCopy()).is_finished = seen.kept[run]
+        elif not seen.stands_by(run):
+            member.copies.pop(run, None)
 
 
 @contextmanager

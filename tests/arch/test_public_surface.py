@@ -205,9 +205,9 @@ COMMANDS["finetune"] = sorted(
 GROUP = {
     "create": ["--announce", "--json", "--port", "--port-mapping", "--relay"],
     "members": ["--json"],
-    "trust": ["--revoke"],
-    "remove": ["--json"],
-    "leave": [],
+    "trust": ["--revoke", "--yes"],
+    "remove": ["--json", "--yes"],
+    "leave": ["--yes"],
 }
 ARGUMENTS = {
     "finetune": "MODEL DATA...",

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import secrets
 import time
 from collections.abc import Callable, Mapping
@@ -11,11 +10,12 @@ from dataclasses import replace
 from pathlib import Path
 
 from geo_diloco.config import PeerConfig
-from geo_diloco.errors import ConfigError, DirectoryError, RemoteProtocolError, SlowError
-from geo_diloco.groups.folder import GroupRecord, MemberRecord, MemberSighting
+from geo_diloco.errors import DirectoryError, RemoteProtocolError
+from geo_diloco.groups.folder import MemberRecord, MemberSighting, RunCopy, why_no_standby
 from geo_diloco.groups.host import GroupHost
 from geo_diloco.groups.member import member_name
 from geo_diloco.groups.process import JoinOrder, LearnerOutcome
+from geo_diloco.groups.rights import INVITE_PREFIXES, invite_stem, revoke_lost_rights, rights_of
 from geo_diloco.groups.runs.progress import MachineProgress
 from geo_diloco.groups.site import GpuLearners
 from geo_diloco.manifest import RunManifest
@@ -23,7 +23,7 @@ from geo_diloco.node.folder.credentials import LEARNER_INVITE_NAME
 from geo_diloco.node.folder.rundir import RunDir, is_held
 from geo_diloco.protocol.access import AccessRole
 from geo_diloco.runtime.discovery.contacts import Contacts, read_contacts, write_contacts
-from geo_diloco.runtime.wire.group import BASES_MAX, GroupStage, MemberState, StandbyState
+from geo_diloco.runtime.wire.group import BASES_MAX, GroupStage, MemberState
 from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.runtime.wire.status import LearnerInfo, RunStatus
 from geo_diloco.runtime.wire.urls import is_address
@@ -31,9 +31,6 @@ from geo_diloco.runtime.wire.urls import is_address
 LEARNER_FOLDER = "peer-1"
 """Inside the founder's folder, where `join` would put it too."""
 CREDIT_EVERY_S = 10.0
-_INVITE_PREFIXES: dict[AccessRole, str] = {"learner": "member-", "standby": "standby-"}
-_KEY_CHARACTERS = 32
-_INVITE_NAME = re.compile(rf"({'|'.join(_INVITE_PREFIXES.values())})[0-9a-f]{{{_KEY_CHARACTERS}}}-[0-9a-f]{{8}}")
 
 
 def direct_invite(text: str) -> str:
@@ -111,7 +108,8 @@ class GroupCrew:
         """Whether a member has stood by for the run since the owner last had all of it."""
         self._has_stale_rights = True
         """Whether the run may still honour an invite whose member has lost that right."""
-        self._is_unconfirmed = False
+        self._is_overtaken = False
+        """Whether the run trains on after a reform, so that a member's finished copy is of an abandoned branch."""
         bases = {asset.digest: asset.size for asset in base_assets(manifest)[:BASES_MAX]}
         stage = GroupStage.FINISHED if self.has_result else GroupStage.GATHERING
         host.announce(stage=stage, run=self.run, title=manifest.name, bases=bases)
@@ -119,34 +117,34 @@ class GroupCrew:
     @property
     def has_result(self) -> bool:
         """Whether a member holds the end of a run that finished while the owner was away."""
-        return self.is_shared and any(seen.kept.get(self.run) for _, seen in self.trusted())
+        return bool(self._finishers()) and not self._is_overtaken
+
+    def abandoned_models(self) -> list[MemberRecord]:
+        """Return the members that have finished the run out of reach, while this machine went on without them."""
+        return self._finishers() if self._is_overtaken else []
+
+    def _finishers(self) -> list[MemberRecord]:
+        return [member for member, _ in self.trusted() if member.holds_model(self.run)]
 
     def trusted(self) -> list[tuple[MemberRecord, MemberSighting]]:
         return [(member, seen) for member, seen in self.members.values() if member.is_trusted]
 
     def why_no_standby(self, member: MemberRecord, seen: MemberSighting) -> str:
-        """Say why a trusted member can't take over, as far as it has reported that."""
-        if not seen.is_online:
-            return "is offline"
-        if seen.state == MemberState.RESTING:
-            return f"is resting ({seen.detail})"
-        if seen.standby == StandbyState.UNABLE:
-            return "needs a newer geo-diloco"
-        if not (seen.has_address or self._host.has_relay):
-            return "must join with --announce or --relay, since this group has no relay"
-        return "could not stand by, and its terminal says why" if seen.standby == StandbyState.FAILED else ""
+        return why_no_standby(member, seen, has_relay=self._host.has_relay)
 
     def update(self, status: RunStatus) -> None:
         """`status` is the syncer's, if there is one."""
-        before = _rights(self.members)
+        before = self._rights()
         self.members = self._host.members()
-        self._has_stale_rights |= bool(before - _rights(self.members))
+        self._has_stale_rights |= bool(before - self._rights())
+        serves_here = status.role == "syncer" and status.is_founder
+        self._is_overtaken = serves_here and status.lineage > 0 and not status.finished
         if self._has_stale_rights and status.role == "syncer":
             self._revoke()
         notice = self._host.notice
         online = [key for key, (_, seen) in self.members.items() if seen.is_online]
         trusted = [key for key in online if self.members[key][0].is_trusted]
-        able = [key for key in trusted if not self.why_no_standby(*self.members[key])]
+        able = [key for key in trusted if self._may_stand_by(*self.members[key])]
         standby_invites = self._invites("standby", notice.standby_invites, able)
         self._note_peers(status, is_shared=bool(standby_invites) and not status.finished)
         self._host.announce(invites=self._invites("learner", notice.invites, online), standby_invites=standby_invites)
@@ -185,43 +183,50 @@ class GroupCrew:
     def member_of(self, peer: str) -> tuple[MemberRecord, MemberSighting] | None:
         return next((each for each in self.members.values() if peer in each[0].peers), None)
 
-    def _revoke(self) -> None:
-        from geo_diloco.tools.admin.access.invites import access
+    def _rights(self) -> set[str]:
+        return rights_of({key: member for key, (member, _) in self.members.items()})
 
-        try:
-            revoke_lost_rights(self._run_dir, self._host.folder.read())
-            if self._is_unconfirmed:
-                access(self._run_dir, publish=True)
-        except DirectoryError:  # the syncer has just failed, and the next one must be told
-            self._is_unconfirmed = True
-        else:
+    def _revoke(self) -> None:
+        with suppress(DirectoryError):  # the syncer has just failed, and the next one must be told
+            revoke_lost_rights(self._run_dir, self._host.folder.read().members, is_served=True)
             self._has_stale_rights = False
-            self._is_unconfirmed = False
+
+    def _may_stand_by(self, member: MemberRecord, seen: MemberSighting) -> bool:
+        """A holder needs its invite to try again. One with an abandoned model would give that up for this branch."""
+        if member in self.abandoned_models():
+            return False
+        return self.run in seen.kept or not self.why_no_standby(member, seen)
 
     def _invites(self, role: AccessRole, issued: Mapping[str, str], keys: list[str]) -> dict[str, str]:
         from geo_diloco.tools.admin.access.invites import create_invite
 
-        rights = _rights(self.members)
-        invites = {key: text for key, text in issued.items() if _invite_stem(role, key) in rights}
+        rights = self._rights()
+        invites = {key: text for key, text in issued.items() if invite_stem(role, key) in rights}
         for key in (each for each in keys if each not in invites):
-            name = f"{_invite_stem(role, key)}-{secrets.token_hex(4)}"
+            name = f"{invite_stem(role, key)}-{secrets.token_hex(4)}"
             invites[key] = direct_invite(create_invite(self._run_dir, role=role, name=name)["invite"])
         return invites
 
     def _note_peers(self, status: RunStatus, *, is_shared: bool) -> None:
         """Store what the owner must know on its return: whose the peers are, and who may hold the run."""
         stems = {each.peer: each.name.rpartition("-")[0] for each in status.access.peers} if status.access else {}
-        servers = [*(status.election.standbys or ()), status.election.seat] if status.election else []
+        standbys = (status.election.standbys or []) if status.election else []
+        servers = [*standbys, status.election.seat] if status.election else []
+        absent = {stems.get(each.peer) for each in standbys if not each.here}
         addresses = {stems.get(each.peer): each.address for each in servers if is_address(each.address)}
         with self._host.folder.editing() as record:
             if is_shared:
                 record.share(self.run)
                 self.is_shared = True
             for key, member in record.members.items():
-                own = [_invite_stem(role, key) for role in _INVITE_PREFIXES]
+                own = [invite_stem(role, key) for role in INVITE_PREFIXES]
                 for peer in (peer for peer, stem in stems.items() if stem in own):
                     member.add_peer(peer)
-                member.standby_address = addresses.get(_invite_stem("standby", key), member.standby_address)
+                stem = invite_stem("standby", key)
+                if stem in addresses and stem not in absent and self.run in record.awaited:
+                    copy = member.copies.setdefault(self.run, RunCopy())
+                    copy.address = addresses[stem]
+                    copy.may_be_ahead = True
         if is_shared:
             self._save_contacts(Contacts(tuple(addresses.values())))
 
@@ -240,30 +245,6 @@ class GroupCrew:
         has_heard = seen.run == self.run or seen.state == MemberState.RESTING
         is_waiting = seen.state == MemberState.IDLE and self._host.notice.stage == GroupStage.GATHERING
         return seen.state if has_heard and not is_waiting else MemberState.LOADING
-
-
-def revoke_lost_rights(run_dir: Path, record: GroupRecord) -> None:
-    """Revoke the invites of those who are no longer members, or no longer trusted. Raises UserError."""
-    from geo_diloco.tools.admin.access.invites import access
-    from geo_diloco.tools.admin.access.revocation import revoke
-
-    rights = _rights({key: (member, MemberSighting()) for key, member in record.members.items()})
-    names = [each["name"] for each in access(run_dir)["invites"] if each["state"] == "valid"]
-    for name in (each for each in names if _INVITE_NAME.fullmatch(each) and each.rpartition("-")[0] not in rights):
-        try:
-            revoke(run_dir, name)
-        except (ConfigError, SlowError):  # the run depends on that member, and must now wait for its owner
-            revoke(run_dir, name, force=True)
-
-
-def _rights(members: Mapping[str, tuple[MemberRecord, MemberSighting]]) -> set[str]:
-    """Return the beginnings of the names of the invites that members may have."""
-    standbys = {_invite_stem("standby", key) for key, (member, _) in members.items() if member.is_trusted}
-    return standbys | {_invite_stem("learner", key) for key in members}
-
-
-def _invite_stem(role: AccessRole, member: str) -> str:
-    return _INVITE_PREFIXES[role] + member[:_KEY_CHARACTERS]
 
 
 def _with_rest(row: MachineProgress, own: list[LearnerInfo], status: RunStatus) -> MachineProgress:

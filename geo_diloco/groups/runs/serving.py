@@ -13,9 +13,10 @@ from typing import TYPE_CHECKING, Any, Self
 from geo_diloco.common.machine_settings import NO_HOST
 from geo_diloco.common.observability import EventLog
 from geo_diloco.config import PeerConfig, peer_config_from
-from geo_diloco.errors import ConfigError, GeoDilocoError, UserError
+from geo_diloco.errors import ConfigError, DirectoryError, GeoDilocoError, UserError
 from geo_diloco.groups.folder import GroupFolder, taking_turns
 from geo_diloco.groups.host import GroupHost
+from geo_diloco.groups.rights import revoke_lost_rights
 from geo_diloco.groups.runs.crew import GroupCrew, OwnLearner
 from geo_diloco.groups.runs.pending import PendingRun, record_group
 from geo_diloco.groups.runs.progress import MachineProgress, RunProgress, is_trained, training_progress
@@ -23,7 +24,7 @@ from geo_diloco.groups.runs.report import adopt_report
 from geo_diloco.groups.runs.succession import Succession, check_has_model
 from geo_diloco.manifest import RunManifest
 from geo_diloco.node.folder.rundir import RunDir, read_manifest
-from geo_diloco.runtime.wire.group import GroupStage, MemberState
+from geo_diloco.runtime.wire.group import AWAITED_MAX, GroupStage, MemberState
 from geo_diloco.runtime.wire.status import RunStatus
 from geo_diloco.training.lifecycle.imports import lasting_imports
 
@@ -94,6 +95,7 @@ class ServedRun:
                 stack.enter_context(self._host.serving())
                 stack.push(lambda kind, *_: self._dismiss_members(is_stopped=kind is KeyboardInterrupt))
                 self._wait_for_other_run(self._host)
+                _check_has_room(self._host, self._run)
             if choices.learner is not None and not choices.detaches:
                 self._own = stack.enter_context(closing(OwnLearner(choices.learner, self._say)))
             self._stack = stack.pop_all()
@@ -119,6 +121,9 @@ class ServedRun:
         show(RunProgress(phase="loading the model"))
         if self._host is not None and isinstance(source, RunManifest):
             source = _for_group(source)
+        elif self._host is not None and isinstance(source, Path):
+            with suppress(DirectoryError):  # the founder enforces what is saved, before it takes anybody's work
+                revoke_lost_rights(source, self._host.folder.read().members, is_served=False)
         with ExitStack() as stack:
             founder = stack.enter_context(Founder(source, self._founder_config(), quiet=False))
             self._open(founder, stack)
@@ -158,7 +163,7 @@ class ServedRun:
         if other in ("", self._run):
             return
         host.wait_roll_call()
-        while any(seen.stands_by(other) and not seen.kept.get(other) for _, seen in host.members().values()):
+        while _is_still_served(host, other):
             self._say_waiting()
             time.sleep(POLL_S)
         with host.folder.editing() as record:
@@ -168,7 +173,7 @@ class ServedRun:
         settings = self._choices.founder.model_dump(exclude_unset=True)
         settings |= self._host.founder_settings() if self._host else {"host": NO_HOST}
         if self._host is not None and self._run in (record := self._host.folder.read()).awaited:
-            settings["contacts"] = tuple(record.standby_addresses())
+            settings["contacts"] = tuple(record.standby_addresses(self._run))
         return peer_config_from({"log_level": "warning"} | settings | {"dht_host": NO_HOST})
 
     def _open(self, founder: Founder, stack: ExitStack) -> None:
@@ -317,11 +322,18 @@ class ServedRun:
 
     def _stop_everybody(self, founder: Founder) -> None:
         self._settle(has_everything=False)
+        has_followed = founder.serves or bool(RunStatus.parse(founder.status()).connected)
         self._hand_in()
         if self._host is not None:
             self._host.wait_members(lambda seen: not seen.stands_by(self._run), HAND_IN_S)
             election = RunStatus.parse(founder.status()).election
-            self._settle(has_everything=founder.serves and election is not None and len(election.roster) == 1)
+            is_only_elector = founder.serves and election is not None and len(election.roster) == 1
+            with self._host.folder.editing() as record:
+                copies = [each.copies[self._run] for each in record.members.values() if self._run in each.copies]
+                lacks_model = any(each.is_finished for each in copies)
+                record.settle(self._run, has_everything=is_only_elector and not lacks_model)
+                for each in copies:
+                    each.may_be_ahead &= not has_followed
 
     def _hand_in(self) -> None:
         """Let all learners submit their work while the founder still runs."""
@@ -347,6 +359,21 @@ class ServedRun:
         if self._host.notice.stage != GroupStage.FINISHED:
             self._host.announce(stage=GroupStage.CLOSED)
         self._host.wait_members(lambda seen: True, FAREWELL_S, anew=True)
+
+
+def _is_still_served(host: GroupHost, run: str) -> bool:
+    trusted = [seen for member, seen in host.members().values() if member.is_trusted]
+    return any(seen.stands_by(run) and not seen.kept.get(run) for seen in trusted)
+
+
+def _check_has_room(host: GroupHost, run: str) -> None:
+    """Members keep only so many runs, and one more would push a finished model out."""
+    waiting = host.folder.read().waiting_models()
+    if len(waiting) >= AWAITED_MAX and run not in waiting:
+        raise ConfigError(
+            f"the members of {host.folder.name} hold {len(waiting)} finished models, and can keep no more",
+            remedy=f"collect one by repeating its command, or with `geo-diloco start {waiting[0][:12]}`",
+        )
 
 
 def _for_group(manifest: RunManifest) -> RunManifest:

@@ -9,8 +9,9 @@ from contextlib import AsyncExitStack
 from typing import TYPE_CHECKING, NamedTuple
 
 from geo_diloco.errors import GeoDilocoError, TransferError
-from geo_diloco.groups.folder import MemberRecord, MemberSighting
+from geo_diloco.groups.folder import SHORT_ID, MemberRecord, MemberSighting
 from geo_diloco.groups.runs.crew import GroupCrew
+from geo_diloco.groups.stakes import MUCH_WORK_S, missed_seconds
 from geo_diloco.monitoring.outlook import duration_text
 from geo_diloco.node.api.thread import NodeThread
 from geo_diloco.node.folder.credentials import folder_principal
@@ -104,9 +105,12 @@ class Succession:
         has_settled = time.monotonic() - self._outlook_since >= SETTLE_S
         if outlook is not None and (has_settled or not outlook.may_pass):
             self._tell("outlook", outlook.text)
-        outdated = [member.name for member, seen in self._crew.members.values() if seen.needs_owner]
+        outdated = [member.name for member, _ in self._crew.members.values() if member.is_outdated]
         if outdated and self._crew.trusted():
             self._tell("outdated", f"to vote and to go on without this machine, {' and '.join(outdated)} must upgrade")
+        if names := " and ".join(each.name for each in self._crew.abandoned_models()):
+            kept = "keeps that model until this machine has finished the run itself"
+            self._tell("abandoned", f"{names} had finished the run while out of reach, and {kept}")
 
     def _outlook_of(self, status: RunStatus) -> _Outlook | None:
         """Return None if there is nothing new to say yet."""
@@ -144,14 +148,15 @@ class Succession:
     def reclaim_if_lost(self, *, has_syncer: bool) -> None:
         """Make this machine the only elector, once the members that could serve have been gone for long enough."""
         crew = self._crew
-        is_served = has_syncer or any(seen.stands_by(crew.run) for _, seen in crew.trusted())
+        is_starting = any(seen.stands_by(crew.run) and not seen.standby_obstacle for _, seen in crew.trusted())
+        is_served = has_syncer or is_starting
         if self._has_just_returned() or is_served or not crew.is_shared:
             self._served_at = time.monotonic()
             return
         waited_s = time.monotonic() - self._served_at
         if waited_s < SETTLE_S:
             return
-        behind_s = time.time() - RunDir(self._founder.run_dir).chain.stat().st_mtime - waited_s
+        behind_s = missed_seconds(RunDir(self._founder.run_dir)) - waited_s
         patience_s = patience(crew, behind_s)
         if waited_s < patience_s:
             self._tell("lost", self._waiting_text(patience_s))
@@ -175,11 +180,14 @@ class Succession:
 
     def _waiting_text(self, patience_s: float) -> str:
         crew = self._crew
-        states = {each.name: crew.why_no_standby(each, seen) or "is starting" for each, seen in _holders(crew)}
-        facts = ", and ".join(f"{name} {state}" for name, state in states.items())
+        holders = _holders(crew)
+        reasons = [(each.name, crew.why_no_standby(each, seen)) for each, seen in holders.values()]
+        facts = ", and ".join(f"{name} {why or 'is starting'}" for name, why in reasons)
         limit = "" if math.isinf(patience_s) else f" for {duration_text(patience_s)}"
-        command = command_line(["geo-diloco", "group", "trust", self._group, *states, "--revoke"])
-        return f"waiting{limit} for the run's newest work, but {facts}; to go on without that work, run `{command}`"
+        awaited = "the finished model" if crew.has_result else "the run's newest work"
+        ids = [key[:SHORT_ID] for key in holders]
+        command = command_line(["geo-diloco", "group", "trust", self._group, *ids, "--revoke"])
+        return f"waiting{limit} for {awaited}, but {facts}. To go on without it, run `{command}`"
 
     # ---- the end
 
@@ -203,21 +211,24 @@ def patience(crew: GroupCrew, behind_s: float) -> float:
     """Return how long to wait for the trusted members, if this machine has missed `behind_s` of the run.
 
     That much work could be lost, so waiting longer would cost more than doing it again. A member that will return, or
-    that may hold the finished model, is worth any wait.
+    that may hold the finished model or much work, is worth any wait: only the user may give those up.
     """
-    holders = _holders(crew)
+    holders = _holders(crew).values()
     if not holders:
         return 0.0
     witnesses = [seen for _, seen in crew.members.values() if seen.is_online and seen.run == crew.run]
     may_be_finished = not witnesses or any(seen.has_seen_end for seen in witnesses)
+    is_finished = any(member.holds_model(crew.run) for member, _ in holders)
     will_return = any(seen.is_online and crew.run in seen.kept for _, seen in holders)
-    return math.inf if may_be_finished or will_return else max(RECLAIM_S, round(behind_s, -1))
+    if is_finished or may_be_finished or will_return or behind_s >= MUCH_WORK_S:
+        return math.inf
+    return max(RECLAIM_S, round(behind_s, -1))
 
 
-def _holders(crew: GroupCrew) -> list[tuple[MemberRecord, MemberSighting]]:
-    """Return the members that may be able to serve newer work than this machine has."""
-    earlier = [(member, seen) for member, seen in crew.trusted() if member.standby_address]
-    return [(member, seen) for member, seen in earlier if not (seen.is_online and seen.standby == StandbyState.FAILED)]
+def _holders(crew: GroupCrew) -> dict[str, tuple[MemberRecord, MemberSighting]]:
+    """Return the members that may have newer work than this machine, by their ids."""
+    members = crew.members.items()
+    return {key: (member, seen) for key, (member, seen) in members if member.is_trusted and crew.run in member.copies}
 
 
 def _last_syncer(status: RunStatus) -> SyncerInfo | None:

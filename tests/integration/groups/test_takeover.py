@@ -47,8 +47,9 @@ def test_the_owner_returns_stops_everybody_and_outlasts_the_trusted_member(tmp_p
         assert run.ask("status", run.folder)["commits"] > len(known)
         assert run.stop(trusted) == 0
         run.repeat()
-        run.wait_said(run.owner, f"run `geo-diloco group trust lab {trusted} --revoke`")
-        run.trust(trusted, "--revoke")
+        short_id = run.members()[trusted]["id"][:8]
+        run.wait_said(run.owner, f"run `geo-diloco group trust lab {short_id} --revoke`")
+        run.trust(short_id, "--revoke", "--yes")
         run.wait_syncer(is_owner=True)
         run.wait(lambda: run.status_now()["access"]["revoked"], "the standby's invite to be revoked")
         run.finish(2)
@@ -56,6 +57,67 @@ def test_the_owner_returns_stops_everybody_and_outlasts_the_trusted_member(tmp_p
         assert checks.Export(tmp_path / "model").facts["final"]
         assert commits_of(run)[: len(known)] == known
         run.wait(lambda: not run.run_folders(other), "the run's files to be deleted")
+        checks.no_traceback(run)
+
+
+def test_a_finished_model_waits_until_its_holder_can_serve_it(tmp_path):
+    with FinetuneRun(tmp_path, with_machines(2), base_of(FIRST)) as run:
+        (holder,) = run.member_names
+        run.gather()
+        run.trust(holder)
+        run.finetune("model", "--epochs", 0.5, "--detach")
+        run.expect_end(run.owner)
+        run.arguments = run.arguments[:-1]
+        run.allow(math.inf)
+        run.wait(lambda: list(run.state_of(holder).glob("memberships/*/*/standby/complete")), "the report")
+        (standby,) = run.state_of(holder).glob("memberships/*/*/standby")
+        finished = winning_chain(read_log(standby / "chain.jsonl"))
+        run.stop_member(holder)
+        run.start_member(holder, "--max-memory", "20MB")
+        run.wait_waiting([holder])
+
+        run.repeat()
+        run.wait_said(run.owner, f"waiting for the finished model, but {holder} could not stand by")
+        assert "--max-memory" in run.log(run.owner)
+        assert run.stop(run.owner, signal.SIGINT) == 130
+        refusal = run.run("remove", "group", "remove", "lab", holder, status=2)
+        assert "would lose the finished model" in refusal
+        assert run.members()[holder]["holds_model"]
+
+        run.stop_member(holder)
+        run.start_member(holder)
+        run.repeat()
+        run.expect_end(run.owner)
+        assert checks.Export(tmp_path / "model").facts["final"]
+        (chain,) = run.state_of(run.owner).glob("runs/*/chain.jsonl")
+        assert winning_chain(read_log(chain))[: len(finished)] == finished
+        run.wait(lambda: not run.run_folders(holder), "the run's files to be deleted")
+        checks.no_traceback(run)
+
+
+def test_a_member_that_serves_a_run_without_its_owner_loses_that_right_while_another_command_waits(tmp_path):
+    with FinetuneRun(tmp_path, with_machines(2), base_of(FIRST)) as run:
+        (member,) = run.member_names
+        run.gather()
+        run.trust(member)
+        run.finetune("model", "--detach")
+        run.expect_end(run.owner)
+        run.wait_ready([member])
+        run.begin("next", *run.arguments[:-1], "--epochs", 0.5, "--to", "second")
+        run.wait_said("next", "waiting for an earlier")
+        (standby,) = run.state_of(member).glob("memberships/*/*/standby")
+
+        run.processes[member].send_signal(signal.SIGSTOP)  # like a member that ignores the owner; its standby runs on
+        try:
+            assert "may no longer take over" in run.command("group", "trust", "lab", member, "--revoke")
+            run.wait(lambda: not is_held(standby), "the standby to stop")
+        finally:
+            run.processes[member].send_signal(signal.SIGCONT)
+        invites = run.ask("access", run.folder)["invites"]
+        assert {each["state"] for each in invites if each["role"] == "standby"} == {"revoked"}
+        run.allow(math.inf)
+        run.expect_end("next")
+        assert checks.Export(tmp_path / "second").facts["final"]
         checks.no_traceback(run)
 
 

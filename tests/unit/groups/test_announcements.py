@@ -155,6 +155,6 @@ def test_a_resumed_run_is_credited_once():
 
 def test_the_owner_knows_a_member_whose_release_cannot_vote(host, tmp_path):
     key = check_in(host.folder.invite(), tmp_path / "ada").member
-    assert not host.members()[key][1].needs_owner
+    assert not host.members()[key][0].is_outdated
     host._answer(CheckIn(group="0" * 64, member=key, nonce="0" * 32, proof="0" * 64, name="ada", state="idle"))
-    assert host.members()[key][1].needs_owner
+    assert host.members()[key][0].is_outdated

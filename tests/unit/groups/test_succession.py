@@ -1,5 +1,6 @@
 """What the owner decides about its trusted members."""
 
+import json
 import math
 import time
 from contextlib import closing, nullcontext
@@ -9,14 +10,15 @@ from unittest.mock import Mock
 import pytest
 
 from geo_diloco.errors import TransferError
-from geo_diloco.groups.folder import GroupAddress, GroupRecord, MemberRecord, MemberSighting
+from geo_diloco.groups.folder import GroupAddress, GroupRecord, MemberRecord, MemberSighting, RunCopy
 from geo_diloco.groups.runs import succession
 from geo_diloco.groups.runs.crew import GroupCrew
 from geo_diloco.groups.runs.succession import RECLAIM_S, check_has_model, patience
 from geo_diloco.runtime.wire.group import AWAITED_MAX, StandbyState
 
 RUN = "1" * 40
-ADA = MemberRecord(name="ada", is_trusted=True, standby_address="192.0.2.1:1")
+ADA = MemberRecord(name="ada", is_trusted=True, copies={RUN: RunCopy(address="192.0.2.1:1")})
+FINISHER = ADA.model_copy(update={"copies": {RUN: RunCopy(is_finished=True)}})
 BOB = MemberRecord(name="bob")
 OFFLINE = MemberSighting()
 
@@ -28,7 +30,9 @@ def online(**fields):
 def crew_of(*members, has_relay=True):
     crew = object.__new__(GroupCrew)
     crew.run = RUN
-    crew.members = dict(enumerate(members))
+    crew.members = {f"{number:064x}": each for number, each in enumerate(members)}
+    crew.is_shared = True
+    crew._is_overtaken = False
     crew._host = SimpleNamespace(has_relay=has_relay)
     return crew
 
@@ -37,22 +41,56 @@ def crew_of(*members, has_relay=True):
     ("ada", "bob", "behind_s", "expected"),
     [
         (OFFLINE, online(), 5, RECLAIM_S),
-        (OFFLINE, online(), 7200, 7200),
+        (OFFLINE, online(), 1800, 1800),
+        (OFFLINE, online(), 7200, math.inf),
         (OFFLINE, online(has_seen_end=True), 5, math.inf),
         (OFFLINE, OFFLINE, 5, math.inf),
         (online(state="resting", kept={RUN: False}), online(), 5, math.inf),
-        (online(standby=StandbyState.FAILED, kept={RUN: False}), online(), 7200, 0),
+        (online(standby=StandbyState.FAILED, kept={RUN: False}), online(), 5, math.inf),
     ],
 )
 def test_the_owner_waits_for_as_long_as_the_work_at_stake_is_worth(ada, bob, behind_s, expected):
     assert patience(crew_of((ADA, ada), (BOB, bob)), behind_s) == expected
 
 
+def test_a_finished_model_is_awaited_whatever_a_witness_says():
+    assert patience(crew_of((FINISHER, OFFLINE), (BOB, online())), 5) == math.inf
+
+
+def test_a_holder_whose_standby_has_failed_gets_an_invite_to_try_again():
+    crew = crew_of()
+    assert crew._may_stand_by(FINISHER, online(standby_obstacle="has a full disk", kept={RUN: True}))
+    assert not crew._may_stand_by(ADA, online(standby_obstacle="has a full disk"))
+
+
+def test_a_model_that_was_finished_out_of_reach_neither_stops_the_run_nor_is_overwritten():
+    seen = online(kept={RUN: True})
+    crew = crew_of((FINISHER, seen))
+    assert crew.has_result
+    crew._is_overtaken = True
+    assert not crew.has_result
+    assert not crew._may_stand_by(FINISHER, seen)
+
+
+def test_the_holders_in_a_record_of_0_13_0_are_known():
+    members = {
+        "a": {"name": "ada", "is_trusted": True, "standby_address": "192.0.2.1:1"},
+        "b": {"name": "bob", "is_trusted": True, "standby_address": ""},
+        "c": {"name": "cy", "is_trusted": False, "standby_address": ""},
+    }
+    stored = {"secret": "s", "address": {}, "members": members, "awaited": [RUN, "2" * 40]}
+    record = GroupRecord.model_validate_json(json.dumps(stored))
+    assert [list(record.holders(run)) for run in record.awaited] == [["a", "b"], ["a"]]
+    assert [record.standby_addresses(run) for run in record.awaited] == [[], ["192.0.2.1:1"]]
+    assert GroupRecord.model_validate_json(record.model_dump_json()) == record
+
+
 @pytest.mark.parametrize(
     ("seen", "has_relay", "expected"),
     [
         (OFFLINE, True, "is offline"),
-        (online(standby=StandbyState.UNABLE), True, "needs a newer geo-diloco"),
+        (online(standby=StandbyState.FAILED), True, "could not stand by; its terminal says why"),
+        (online(standby_obstacle="has a full disk"), True, "has a full disk"),
         (online(), False, "must join with --announce or --relay"),
         (online(has_address=True), False, ""),
         (online(), True, ""),
@@ -86,16 +124,17 @@ def test_a_model_is_not_collected_while_updates_are_missing():
 @pytest.mark.parametrize("was_asleep", [True, False], ids=["asleep", "cut off"])
 def test_an_owner_that_hears_another_member_first_keeps_the_trusted_ones_work(was_asleep, tmp_path, monkeypatch):
     now = 0
-    monkeypatch.setattr(succession, "time", SimpleNamespace(monotonic=lambda: now, time=lambda: time.time() + now))
+    clock = SimpleNamespace(monotonic=lambda: now, time=lambda: time.time() + now)
+    monkeypatch.setattr(succession, "time", clock)
+    monkeypatch.setattr("geo_diloco.groups.stakes.time", clock)
     monkeypatch.setattr(succession, "folder_principal", Mock())
     monkeypatch.setattr(succession, "signed_session", nullcontext)
     reform = Mock()
     monkeypatch.setattr("geo_diloco.tools.admin.reform.reform", reform)
     (tmp_path / "chain.jsonl").touch()
     crew = crew_of((ADA, OFFLINE), (BOB, OFFLINE))
-    crew.is_shared = True
     with closing(succession.Succession(Mock(run_dir=tmp_path), crew, "lab", Mock())) as owner:
         for now in range(600 * was_asleep, 1300, 5):
-            crew.members[1] = BOB, online() if now >= 600 else OFFLINE
+            crew.members[f"{1:064x}"] = BOB, online() if now >= 600 else OFFLINE
             owner.reclaim_if_lost(has_syncer=False)
             assert reform.called == (now >= 1200)

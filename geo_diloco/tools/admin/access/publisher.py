@@ -151,8 +151,11 @@ class PolicyPublisher:
 
 
 @asynccontextmanager
-async def publishing(owner: OwnerFolder) -> AsyncIterator[PolicyPublisher]:
-    """Look for the run's syncer and its newest policy. The publisher has no syncer if none is found."""
+async def publishing(owner: OwnerFolder, *, waits: bool = True) -> AsyncIterator[PolicyPublisher]:
+    """Look for the run's syncer and its newest policy. The publisher has no syncer if none is found.
+
+    Unless it `waits`, it asks each known peer only once.
+    """
     async with open_finder(owner.run) as finder:
         for address in owner.addresses:
             finder.learn(address)
@@ -161,6 +164,6 @@ async def publishing(owner: OwnerFolder) -> AsyncIterator[PolicyPublisher]:
         def is_settled() -> bool:
             return publisher.syncer is not None or publisher.is_stopped
 
-        if not await publisher.wait_until(is_settled, FIND_S) and finder.allow_slow_answers():
+        if not await publisher.wait_until(is_settled, FIND_S if waits else 0.0) and finder.allow_slow_answers():
             await publisher.wait_until(is_settled, 0.0)
         yield publisher

@@ -14,7 +14,7 @@ from geo_diloco.manifest import PeerId
 from geo_diloco.protocol.access import PARDONS_MAX, Pardon, Rights
 from geo_diloco.protocol.ballots import majority
 from geo_diloco.tools.admin.access.folder import OwnerFolder, owner_folder
-from geo_diloco.tools.admin.access.publisher import PolicyPublisher, publishing
+from geo_diloco.tools.admin.access.publisher import Delivery, PolicyPublisher, publishing
 
 RETIRE_S = 30.0
 _FORCE_HINT = "use --force, and then `geo-diloco reform RUN_DIR --electors all-live` if no syncer is elected"
@@ -29,6 +29,18 @@ def revoke(run_dir: Path, target: str, *, force: bool = False, contacts: Sequenc
         return asyncio.run(_revoke(owner, target, force=force))
 
 
+def revoke_invites(run_dir: Path, names: Collection[str], *, force: bool, waits: bool) -> None:
+    """Revoke several named invites in one change, as `revoke` does. `waits` is as for `publishing`."""
+
+    async def send(owner: OwnerFolder) -> None:
+        keys = [each.key for each in owner.invites if each.name in names]
+        async with publishing(owner, waits=waits) as publisher:
+            await _publish_revocation(publisher, [], keys, force=force)
+
+    with owner_folder(run_dir) as owner:
+        asyncio.run(send(owner))
+
+
 def pardon(run_dir: Path, target: str, *, contacts: Sequence[str] = ()) -> dict[str, Any]:
     """Lift the revocation of a peer or a named invite. A peer's offences and exclusion are cleared too."""
     with owner_folder(run_dir, contacts) as owner:
@@ -41,18 +53,26 @@ async def _revoke(owner: OwnerFolder, target: str, *, force: bool) -> dict[str, 
         if owner.manifest.founder in peers:
             raise ConfigError(f"{target} is the founder, whose key owns the run; stop it with `geo-diloco leave`")
         rights = publisher.rights()
-        affected = {*peers, *(each.peer for each in rights.values() if each.invite in keys)}
-        if not force:
-            await _retire(publisher, affected)
-        policy = replace(
-            owner.policy,
-            revoked_peers=tuple(sorted({*owner.policy.revoked_peers, *peers})),
-            revoked_invites=tuple(sorted({*owner.policy.revoked_invites, *keys})),
-        )
-        state = await publisher.publish(policy)
+        state, affected = await _publish_revocation(publisher, peers, keys, force=force)
     notes = _rejoin_notes(owner, rights.get(peers[0]) if peers else None, is_peer=bool(peers))
     name = target if keys else None
     return {"state": state, "serial": owner.policy.serial, "peers": sorted(affected), "name": name, "notes": notes}
+
+
+async def _publish_revocation(
+    publisher: PolicyPublisher, peers: Sequence[PeerId], keys: Sequence[str], *, force: bool
+) -> tuple[Delivery, set[PeerId]]:
+    """Return how far the revocation of these peers and invites got, and the peers that it affects."""
+    owner = publisher.owner
+    affected = {*peers, *(each.peer for each in publisher.rights().values() if each.invite in keys)}
+    if not force:
+        await _retire(publisher, affected)
+    policy = replace(
+        owner.policy,
+        revoked_peers=tuple(sorted({*owner.policy.revoked_peers, *peers})),
+        revoked_invites=tuple(sorted({*owner.policy.revoked_invites, *keys})),
+    )
+    return await publisher.publish(policy), affected
 
 
 async def _pardon(owner: OwnerFolder, target: str) -> dict[str, Any]:
