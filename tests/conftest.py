@@ -19,7 +19,7 @@ import pytest
 
 from tests.support import costs, forks, prepared
 from tests.support import virtual_time as virtual
-from tests.support.tiers import QUICK_PATHS, SLOW_PATHS, WEEKLY_CASES
+from tests.support.tiers import CI_MATCHES, CI_TESTS, QUICK_PATHS, SLOW_PATHS, WEEKLY_CASES
 
 # Before the package binds it in default arguments. It is the real clock outside the `virtual_time` fixture.
 time.monotonic = virtual.monotonic
@@ -127,9 +127,14 @@ def pytest_itemcollected(item: pytest.Item) -> None:
         item.add_marker(pytest.mark.xdist_group(str(item.path)))
     if item.nodeid.startswith(SLOW_PATHS) and not item.nodeid.startswith(QUICK_PATHS):
         item.add_marker(pytest.mark.slow)
+    function = item.nodeid.partition("[")[0]
+    is_weekly = bool(item.get_closest_marker("weekly"))
     if not item.get_closest_marker("benchmark"):
-        cases = item.config.stash.setdefault(WEEKLY_CASES, {}).setdefault(item.nodeid.partition("[")[0], [])
-        cases.append(bool(item.get_closest_marker("weekly")))
+        item.config.stash.setdefault(WEEKLY_CASES, {}).setdefault(function, []).append(is_weekly)
+    may_be_listed = item.get_closest_marker("slow") and not (is_weekly or item.get_closest_marker("device"))
+    if may_be_listed and (lines := CI_TESTS & {function, item.nodeid}):
+        item.add_marker(pytest.mark.ci)
+        item.config.stash.setdefault(CI_MATCHES, set()).update(lines)
 
 
 def _keep_shard(config: pytest.Config, items: list[pytest.Item]) -> None:

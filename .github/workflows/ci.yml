@@ -1,4 +1,4 @@
-# All checks for Linux live in .ci/run, so that they also run locally. It needs root for its servers and network
+# The checks for Linux live in .ci/run, so that they also run locally. It needs root for its servers and network
 # namespaces. torch is PyPI's CUDA build, without a GPU.
 name: CI
 
@@ -18,7 +18,7 @@ concurrency:
 jobs:
   checks:
     runs-on: ubuntu-24.04
-    timeout-minutes: 180
+    timeout-minutes: 60
     steps:
       - uses: actions/checkout@v6
         with:

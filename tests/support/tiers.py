@@ -1,4 +1,6 @@
-"""Which tests the default suite leaves to .ci/run, and which cases .ci/run leaves to the weekly job."""
+"""Which tests are slow, which of those .ci/run takes, and which cases are left to the weekly job."""
+
+from pathlib import Path
 
 import pytest
 
@@ -13,6 +15,11 @@ SLOW_PATHS = (
 )
 """All tests here are slow, apart from those in `QUICK_PATHS` that have no such mark."""
 QUICK_PATHS = ("tests/integration/test_stored_",)
+_LINES = (Path(__file__).parent.parent / "ci.txt").read_text("utf-8").splitlines()
+CI_TESTS = frozenset(line for line in _LINES if line and not line.startswith("#"))
+"""The slow functions and cases that get the mark `ci`."""
+CI_MATCHES = pytest.StashKey[set[str]]()
+"""The lines of that list which have selected a test."""
 WEEKLY_CASES = pytest.StashKey[dict[str, list[bool]]]()
 """For each collected test function that is no benchmark, whether each of its cases is weekly."""
 

@@ -19,7 +19,7 @@ from tests.support.hash_seeds import printed_under_another_hash_seed
 APP = typer.Typer()
 APP.command()(protocol)
 NUM_SEEDS = 2
-"""`.ci/run` runs 150 seeds with the command itself."""
+"""`.ci/release` runs 150 seeds with the command itself."""
 IN_CHILD = "from tests.sim.protocol.test_simulate_protocol import APP; APP()"
 
 

@@ -1,0 +1,31 @@
+# Runs .ci/release as root every night, with a job for each part. A release needs all of them to pass on its commit.
+name: Release check
+
+on:
+  schedule:
+    - cron: "43 1 * * *"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  release:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    strategy:
+      fail-fast: false
+      matrix:
+        part: [run, extras, slow-1, slow-2, slow-3]
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          fetch-depth: 0 # the tests of mixed versions run earlier releases from the history
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - uses: mamba-org/setup-micromamba@v2
+      - name: Make room for two installs of torch with its CUDA libraries
+        run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet
+      - run: sudo --preserve-env env "PATH=$PATH" .ci/release ${{ matrix.part }}
