@@ -132,7 +132,9 @@ def _run(
         needs_weights = earlier is None and not request.from_scratch
         show_download = stack.enter_context(prefetching(request.model if needs_weights else None, request.revision))
         with keep_talking("loading the libraries"), lasting_imports():
+            from geo_diloco.groups.runs.report import name_witnesses
             from geo_diloco.groups.runs.result import ModelSaver
+            from geo_diloco.node.folder.rundir import RunDir
             from geo_diloco.training.models.lora import import_libraries
 
             import_libraries()
@@ -145,6 +147,7 @@ def _run(
             status = run.serve(source, view.show, saver.save_early)
         if status is None:
             return
+        status = name_witnesses(RunDir(run.folder), status, choices.group)
         to = saver.finish(run.folder)
         pending.end()
     answer("\n".join([*result_lines(status), f"The model is saved. Try it with: geo-diloco chat {quote(str(to))}"]))

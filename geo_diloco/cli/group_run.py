@@ -76,8 +76,9 @@ def serve_to_group(source: Path, group: str, settings: PeerConfig, *, detach: bo
     from geo_diloco.cli.run_view import RunView
     from geo_diloco.groups.folder import GroupFolder
     from geo_diloco.groups.runs.pending import PendingRun
+    from geo_diloco.groups.runs.report import name_witnesses
     from geo_diloco.groups.runs.serving import ServingChoices
-    from geo_diloco.node.folder.rundir import export_command
+    from geo_diloco.node.folder.rundir import RunDir, export_command
 
     choices = ServingChoices(group=GroupFolder.existing(group), founder=settings, detaches=detach)
     manifest = _checked_manifest(source)
@@ -93,6 +94,7 @@ def serve_to_group(source: Path, group: str, settings: PeerConfig, *, detach: bo
             status = run.serve(earlier or manifest, view.show)
         if status is None:
             return
+        status = name_witnesses(RunDir(run.folder), status, choices.group)
         pending.end()
     command = export_command(run.folder, has_adapter=status.has_adapter)
     answer("\n".join([*result_lines(status), f"The run is finished. Export the model with: {command}"]))

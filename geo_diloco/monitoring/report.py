@@ -8,6 +8,7 @@ from itertools import zip_longest
 from geo_diloco.common.scoring import FORM_NAMES
 from geo_diloco.monitoring.outlook import exact_text
 from geo_diloco.monitoring.verdict import FineTuneResult, Verdict, result_of, verdict_of
+from geo_diloco.monitoring.witnesses import witness_text
 from geo_diloco.runtime.wire.samples import SamplesInfo
 from geo_diloco.runtime.wire.status import RunStatus
 
@@ -39,6 +40,8 @@ class FineTuneReport:
     examples: list[ReportExample]
     first_loss: float
     final_loss: float
+    measured_by: str
+    """Sentences that name who measured. Unlike the facts, they hold members' own words."""
 
 
 def report_of(status: RunStatus) -> FineTuneReport | None:
@@ -53,12 +56,14 @@ def report_of(status: RunStatus) -> FineTuneReport | None:
     if result.samples.continues_fine_tune:
         facts.append("The run began with a fine-tuned model, and did not measure what is left of that model's task.")
     examples = _examples(result.samples, set() if result.samples.is_narrow else result.known - result.kept)
-    return FineTuneReport(verdict, summary, advice, facts, examples, result.losses.first, result.losses.final)
+    losses = result.losses
+    measured_by = witness_text(status, result.samples)
+    return FineTuneReport(verdict, summary, advice, facts, examples, losses.first, losses.final, measured_by)
 
 
 def report_lines(report: FineTuneReport) -> list[str]:
     """Return the report as plain text. The caller must make the lines printable."""
-    lines = list(report.facts)
+    lines = [*report.facts, *filter(None, [report.measured_by])]
     for each in report.examples:
         parts = {"prompt": each.prompt, "right": each.expected, "before": each.before, "after": each.after}
         lines += ["", *(f"  {name + ':':8}{_shortened(text)}" for name, text in parts.items() if text)]

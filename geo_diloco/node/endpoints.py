@@ -48,7 +48,7 @@ from geo_diloco.runtime.server.app import HttpServer
 from geo_diloco.runtime.server.responses import Refusal
 from geo_diloco.runtime.transfer.context import TransferContext
 from geo_diloco.runtime.wire.releases import RunFeature, newest_feature
-from geo_diloco.runtime.wire.samples import ExactScore, MeasuredDetails, Sample, SampledAnswers, SamplesInfo
+from geo_diloco.runtime.wire.samples import Sample, SamplesInfo
 from geo_diloco.runtime.wire.signed import Order, Signed, open_amendment
 from geo_diloco.runtime.wire.status import build_status, epoch_of
 from geo_diloco.version import __version__
@@ -335,21 +335,11 @@ class Endpoints:
         return store.parts
 
     def sampled(self, answers: Sample, author: PeerId | None) -> None:
-        request = self._node.core.evaluation_request_of(author) if self.has_begun and author is not None else None
-        asked = None if request is None else request.commits
-        may_send_first = request is not None or author in self.evaluation.first_evaluators
-        keeper = self.evaluation.answers
-        match answers:
-            case ExactScore() if answers.commit == asked:
-                keeper.keep_score(answers)
-            case MeasuredDetails() if answers.at_commit == asked:
-                keeper.keep_prompt_answers(answers.at_commit, answers.texts)
-                self.evaluation.learner_by_source = answers.by_source
-            case SampledAnswers() if answers.commits == asked or (answers.commits == 0 and may_send_first):
-                if keeper.lacks_sample(answers.commits):
-                    keeper.keep(answers)
-            case _:
-                raise Refusal(403, "not-asked", "the syncer has not asked this peer to measure that commit")
+        if self.has_begun and author is not None:
+            is_asked = self._node.core.evaluation_request_of(author) is not None
+            if self.evaluation.answers.take_sample(author, answers, is_asked=is_asked):
+                return
+        raise Refusal(403, "not-asked", "the syncer has not asked this peer to measure that commit")
 
     @property
     def owner(self) -> PeerId:

@@ -4,17 +4,20 @@ from __future__ import annotations
 
 import os
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
+from geo_diloco.manifest import PeerId
 from geo_diloco.node.context import NodeContext
 from geo_diloco.node.folder.corpus_summary import read_summary
 from geo_diloco.node.folder.samples import read_samples, write_samples
 from geo_diloco.node.handlers.evaluation_model import EvaluationModel, ForwardInterrupted
+from geo_diloco.node.handlers.learner_samples import SentSamples, median_answers, median_details, median_score
+from geo_diloco.protocol.messages import EvaluationRequest, LearnerLoss
 from geo_diloco.runtime.storage.archive import SnapshotArchive, best_snapshot
-from geo_diloco.runtime.wire.samples import ExactScore, SampledAnswers, SamplesInfo
+from geo_diloco.runtime.wire.samples import ExactScore, Sample, SampledAnswers, SamplesInfo
 from geo_diloco.runtime.wire.status import AnswersInfo
 from geo_diloco.training.evaluation.samples import generate_answers, has_report
 from geo_diloco.training.models.hub import one_line
@@ -24,13 +27,21 @@ ANSWERS_KEPT = 4
 
 
 class AnswerKeeper:
-    """Holds the answers for the status. Its methods block, and those with a model need it loaded and locked."""
+    """Holds the answers for the status. Its methods with a model block, and most need it loaded and locked."""
 
     def __init__(self, ctx: NodeContext, earlier: list[AnswersInfo]) -> None:
         self._ctx = ctx
         self.answers = earlier[-ANSWERS_KEPT:]
         self.samples = read_samples(ctx.run_dir)
         self._changing = threading.RLock()
+        self._sent: SentSamples | None = None
+        """For the newest request. They count once their learners have reported the loss."""
+        self._first_evaluators: Sequence[PeerId] = ()
+        """The learners that reported the loss before training. Their answers follow it."""
+        self._first_answers: dict[PeerId, SampledAnswers] = {}
+        self._scored_rows: int | None = None
+        self._unchecked_scores: dict[int, Mapping[PeerId, ExactScore]] = {}
+        """By commit: learners' scores that wait until this peer has read the held-out rows."""
 
     def lacks_prompt_answers(self, commit: int) -> bool:
         return bool(self._ctx.manifest.evaluation.prompts) and all(each.commits != commit for each in self.answers)
@@ -67,7 +78,7 @@ class AnswerKeeper:
             is_scored = self.samples is not None and any(each.commit == commits for each in self.samples.scores)
             if model.sampler.rows.scored and not is_scored and model.loss(model.evaluator.measure) is not None:
                 self.score(model, commits)  # an earlier syncer has measured that loss
-            self.keep(SampledAnswers(**model.sampler.answers(module, commits)))
+            self._keep(SampledAnswers(**model.sampler.answers(module, commits)), [self._ctx.identity.peer_id])
 
         module: Any = model.module
         with self._reporting_failure("the report's prompts can't be answered"):
@@ -86,21 +97,89 @@ class AnswerKeeper:
                 self._change({"base_loss": loss})
 
     def score(self, model: EvaluationModel, commit: int) -> None:
-        """Count the exact answers of the measurement that has just ended."""
+        """Record this peer's measurement that has just ended, and count its exact answers."""
+        own = [self._ctx.identity.peer_id]
+        self._credit(commit, "loss", own)
         with self._reporting_failure("the held-out answers can't be counted"):
             if found := model.sampler.score(commit):
-                self.keep_score(ExactScore(**found))
+                self._keep_score(ExactScore(**found), own)
 
-    def keep_score(self, score: ExactScore) -> None:
+    def _keep_score(self, score: ExactScore, peers: Sequence[PeerId]) -> None:
         with self._changing:
             self._change({"scores": (self.samples or SamplesInfo()).with_scores([score]).scores})
+            self._credit(score.commit, "score", peers)
+
+    def _keep(self, answers: SampledAnswers, peers: Sequence[PeerId]) -> None:
+        self._change({"after" if answers.commits else "before": answers})
+        self._credit(answers.commits, "answers", peers)
+
+    def _credit(self, commit: int, part: str, peers: Sequence[PeerId]) -> None:
+        """Record who measured a part of the report, which is a field of `Witnesses`."""
+        manifest = self._ctx.manifest
+        with self._changing:
+            if has_report(manifest):
+                self.samples = (self.samples or SamplesInfo()).with_witnesses(commit, **{part: sorted(peers)})
+                self._change({"owners_peers": sorted({*self.samples.owners_peers, manifest.founder})})
+
+    # ---- what learners measure
+
+    def take_sample(self, peer: PeerId, sample: Sample, *, is_asked: bool) -> bool:
+        """Return whether the sample is wanted. `is_asked` says whether the open request went to this learner."""
+        if isinstance(sample, SampledAnswers) and sample.commits == 0 and peer in self._first_evaluators:
+            self._first_answers.setdefault(peer, sample)
+            self._keep_median(self._first_answers)
+            return True
+        return is_asked and self._sent is not None and self._sent.add(peer, sample)
+
+    def expect_samples(self, request: EvaluationRequest) -> None:
+        self._sent = SentSamples(request)
+
+    def conclude(self, result: LearnerLoss) -> Sequence[float | None]:
+        """Keep the median of what came with the learners' loss, and return the loss of each source of a mixture."""
+        if self._sent is None or self._sent.request.seq != result.seq:
+            return ()
+        sent = self._sent.of(result.peers)
+        self._sent = None
+        commit = sent.request.commits
+        self._credit(commit, "loss", result.peers)
+        with self._changing:
+            self._unchecked_scores = {0: self._unchecked_scores.get(0, {}), commit: sent.scores}
+            self._check_scores()
+        if commit == 0:
+            self._first_evaluators = result.peers
+            self._first_answers = sent.before
+        if self.lacks_sample(0):
+            self._keep_median(sent.before)
+        self._keep_median(sent.after)
+        if not sent.details:
+            return ()
+        details = median_details(list(sent.details.values()))
+        self.keep_prompt_answers(commit, details.texts)
+        return details.by_source
+
+    def _keep_median(self, answers: Mapping[PeerId, SampledAnswers]) -> None:
+        """Learners' answers replace only those of other learners."""
+        if not answers or not has_report(self._ctx.manifest):
+            return
+        samples = self.samples or SamplesInfo()
+        median = median_answers(list(answers.values()), samples.expected)
+        has_own = self._ctx.identity.peer_id in samples.witnesses_at(median.commits).answers
+        if not has_own:
+            self._keep(median, list(answers))
+
+    def _check_scores(self) -> None:
+        """Keep the median of the learners' scores that count as many rows as the run holds out."""
+        with self._changing:
+            for commit, scores in list(self._unchecked_scores.items()):
+                if plausible := {peer: each for peer, each in scores.items() if each.rows == self._scored_rows}:
+                    self._keep_score(median_score(list(plausible.values())), list(plausible))
+                    del self._unchecked_scores[commit]
+
+    # ---- the rows
 
     @property
     def has_rows(self) -> bool:
         return self.samples is not None and self.samples.num_rows > 0
-
-    def keep(self, answers: SampledAnswers) -> None:
-        self._change({"after" if answers.commits else "before": answers})
 
     def describe_rows(self, model: EvaluationModel) -> None:
         """Add what needs no weights, so that a peer that leaves the answers to learners can do it too."""
@@ -114,7 +193,9 @@ class AnswerKeeper:
         }
         with self._reporting_failure("the report has no held-out rows"):
             facts |= model.sampler.rows.description(read_summary(ctx.run_dir.assets).repeated_answers)
+            self._scored_rows = len(model.sampler.rows.scored)
         self._change(facts)
+        self._check_scores()
 
     def _continues_fine_tune(self) -> bool:
         """Whether the run began with an adapter, or with a chat model's export. Only a founder looks at that path."""

@@ -22,7 +22,7 @@ from functools import partial
 
 from geo_diloco.common.machine_settings import NO_HOST
 from geo_diloco.errors import DataError
-from geo_diloco.manifest import PeerId, Seq
+from geo_diloco.manifest import Seq
 from geo_diloco.node.context import NodeContext
 from geo_diloco.node.folder.evaluators import newest_evaluators, record_evaluators
 from geo_diloco.node.folder.finished import LATE_FILE, late_losses, save_late_losses
@@ -34,7 +34,7 @@ from geo_diloco.protocol.chain.ledger import Ledger
 from geo_diloco.protocol.chain.series import loss_curve
 from geo_diloco.protocol.effects import Audit, Evaluate, HoldWeights, KeepLearnerLoss
 from geo_diloco.protocol.events import Evaluated, EvaluationTimed
-from geo_diloco.protocol.messages import LearnerLoss, completed_rollback
+from geo_diloco.protocol.messages import EvaluationRequest, LearnerLoss, completed_rollback
 from geo_diloco.runtime.driver import Driver, Interpreter
 from geo_diloco.runtime.wire.status import SourceLoss
 from geo_diloco.system import command_line
@@ -61,10 +61,6 @@ class EvaluationResults:
     answers: AnswerKeeper
     by_source: list[SourceLoss] = field(default_factory=list)
     metrics: dict[str, float] = field(default_factory=dict)
-    learner_by_source: Sequence[float | None] = ()
-    """What a learner has sent ahead of its loss."""
-    first_evaluators: Sequence[PeerId] = ()
-    """The learners that reported the first loss. Their answers from before the training follow it."""
 
 
 def _lacks_first_loss(ledger: Ledger) -> bool:
@@ -151,7 +147,7 @@ class EvaluationHandler:
         return {
             Evaluate: evaluate,
             Audit: lambda order: self._audits.start(driver, order, is_measuring=not self._idle.is_set()),
-            HoldWeights: lambda effect: self._archive.hold_weights(driver, effect.request),
+            HoldWeights: lambda effect: self._await_learners(driver, effect.request),
             KeepLearnerLoss: lambda effect: self._keep_learner_loss(effect.result),
         }
 
@@ -161,15 +157,19 @@ class EvaluationHandler:
         if is_slow != was_slow:
             driver.feed(EvaluationTimed(is_slow, self._model.is_large))
 
+    def _await_learners(self, driver: Driver, request: EvaluationRequest) -> None:
+        """Read the held-out rows while the learners measure, so that their scores can be checked at once."""
+        self._archive.hold_weights(driver, request)
+        self._answers.expect_samples(request)
+        driver.start(self._model.run(self._answers.describe_rows, self._model), name="held-out rows")
+
     def _keep_learner_loss(self, result: LearnerLoss) -> None:
         record_evaluators(self._ctx.run_dir, result, self._ctx.log)
         if not self._idle.is_set():
             self._model.interrupt.set()
         if result.seq >= self._rollback:
             self.has_diverged = result.loss is None
-        self._report_sources(self._status_results.learner_by_source)
-        self._status_results.learner_by_source = ()
-        self._status_results.first_evaluators = self._status_results.first_evaluators or result.peers
+        self._report_sources(self._answers.conclude(result))
         self._archive.release_weights(result.loss)
 
     async def follow_accelerators(self, driver: Driver) -> None:

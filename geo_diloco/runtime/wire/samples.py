@@ -8,8 +8,18 @@ from pydantic import BaseModel, ConfigDict, Field, RootModel, model_validator
 
 SAMPLE_BYTES_MAX = 256 << 10
 SCORES_MAX = 32
+PEERS_MAX = 32
 _Text = Annotated[str, Field(max_length=2000)]
 _Texts = Annotated[list[_Text], Field(max_length=8)]
+_ShortText = Annotated[str, Field(max_length=128)]
+_Peers = Annotated[list[_ShortText], Field(max_length=PEERS_MAX)]
+
+
+def recites(answer: str, right: str) -> bool:
+    """Return whether an answer, which may have been cut, begins as the right one."""
+    answer = answer.strip()
+    right = right.strip()
+    return bool(answer) and right.startswith(answer[: len(right)])
 
 
 class _SampleModel(BaseModel):
@@ -61,6 +71,15 @@ class LearnerSample(RootModel[Sample]):
     model_config = ConfigDict(defer_build=True)
 
 
+class Witnesses(_SampleModel):
+    """The peers whose measurements of one commit count."""
+
+    commit: int = 0
+    loss: _Peers = []
+    score: _Peers = []
+    answers: _Peers = []
+
+
 class SamplesInfo(_SampleModel):
     rows_id: Annotated[str, Field(max_length=64)] = ""  # equal for runs that measure the same tokens
     num_rows: int = 0
@@ -78,6 +97,19 @@ class SamplesInfo(_SampleModel):
     hidden_answers_differ: bool = False  # keeps the verdict the same where the rows are left out
     scores: Annotated[list[ExactScore], Field(max_length=SCORES_MAX)] = []  # oldest first; empty if answers are long
     base_loss: float | None = None  # measured at the end, if the chain has no loss from before training
+    first_witnesses: Witnesses | None = None
+    last_witnesses: Witnesses | None = None
+    owners_peers: _Peers = []  # the witnesses that ran on the owner's machine
+    members: Annotated[dict[_ShortText, _ShortText], Field(max_length=PEERS_MAX)] = {}  # other witnesses' names
+
+    def witnesses_at(self, commit: int) -> Witnesses:
+        kept = self.last_witnesses if commit else self.first_witnesses
+        return kept if kept is not None and kept.commit == commit else Witnesses(commit=commit)
+
+    def with_witnesses(self, commit: int, **peers: list[str]) -> SamplesInfo:
+        """Record who measured some parts of this commit. The keywords are fields of `Witnesses`."""
+        witnesses = self.witnesses_at(commit).model_copy(update=peers)
+        return self.model_copy(update={"last_witnesses" if commit else "first_witnesses": witnesses})
 
     def with_scores(self, scores: list[ExactScore]) -> SamplesInfo:
         """Add scores. Of too many, the first, the highest and the newest stay."""
@@ -95,9 +127,8 @@ class SamplesInfo(_SampleModel):
     def recites_nothing(self) -> bool:
         """Whether no sampled answer begins as the right one."""
         answers = self.after.answers if self.after is not None else []
-        pairs = [(own.strip(), right.strip()) for own, right in zip(answers, self.expected, strict=False) if right]
-        matches = (own and right.startswith(own[: len(right)]) for own, right in pairs)
-        return not any(matches) if pairs else self.hidden_answers_differ
+        matches = [recites(own, right) for own, right in zip(answers, self.expected, strict=False) if right]
+        return not any(matches) if matches else self.hidden_answers_differ
 
     def without_rows(self) -> SamplesInfo:
         """Leave out the held-out rows, and the answers to them."""

@@ -246,7 +246,8 @@ def _add_report(draft: Path, weights: StoredWeights, manifest: RunManifest, log:
     report = report_of(status.model_copy(update={"samples": samples.model_copy(update={"best_snapshot": None})}))
     if report is None:
         return
-    add_report(draft, report.summary, report.facts, [astuple(each)[:4] for each in report.examples])
+    examples = [astuple(each)[:4] for each in report.examples]
+    add_report(draft, report.summary, report.facts, examples, report.measured_by)
     if report.advice:
         log.note("report", f"{report.summary} {report.advice}", level="warning")
 

@@ -61,12 +61,16 @@ def model_card(manifest: RunManifest, folder: Path, model: Any, facts: Mapping[s
     )
 
 
-def add_report(folder: Path, verdict: str, facts: Sequence[str], examples: Sequence[Sequence[str]]) -> None:
-    """Append a fine-tune's report to the card. Only the examples hold users' text, so only they are escaped.
+def add_report(
+    folder: Path, verdict: str, facts: Sequence[str], examples: Sequence[Sequence[str]], measured_by: str = ""
+) -> None:
+    """Append a fine-tune's report to the card. Only the examples and `measured_by` hold users' text, and are escaped.
 
     An example is a prompt with its right, first and last answer.
     """
     lines = ["", "## Result", "", verdict, "", *(f"- {fact}" for fact in facts)]
+    if measured_by:
+        lines.append(f"- {_cell(measured_by)}")
     if examples:
         lines += ["", "| Prompt | Right answer | Before | After |", "|---|---|---|---|"]
         lines += [f"| {' | '.join(map(_cell, each))} |" for each in examples]

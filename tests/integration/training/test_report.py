@@ -98,6 +98,7 @@ def test_the_report_measures_the_owners_rows_without_those_that_repeat_training_
     assert "The loss on 6 held-out rows went from" in shown
     assert f"prompt: {samples['prompts'][0]}" in shown
     assert "Verdict: " in shown
+    assert "Measured by the owner's machine." in shown
     assert "of 6 held-out rows exactly right" in shown
 
 
@@ -184,6 +185,8 @@ def test_a_slow_founder_leaves_the_answers_to_a_learner(tmp_path, monkeypatch):
     assert samples["after"]["answers"] == greedy(tmp_path / "model", samples["prompts"], 20)
     assert samples["before"]["commits"] == 0
     assert {0, samples["after"]["commits"]} <= {each["commit"] for each in samples["scores"]}
+    (learner,) = samples["last_witnesses"]["answers"]
+    assert f"which peer {learner[:8]} alone decided" in (tmp_path / "model/README.md").read_text()
 
 
 def test_a_test_file_of_another_kind_is_refused(tmp_path):

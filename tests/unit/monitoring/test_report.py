@@ -1,5 +1,7 @@
 """The verdict of a fine-tune's report, and its words."""
 
+import html
+
 import pytest
 
 from geo_diloco.cli.monitor.status_text import status_text
@@ -79,6 +81,70 @@ def test_what_was_not_measured_is_not_called_harmless():
 def test_the_report_counts_valid_json():
     after = {"commits": 1, "valid": [True, False, True]}
     assert "2 of 3 sampled answers are valid JSON." in text_of(finished_status([2.0, 1.0], form="json", after=after))
+
+
+NAMES = {"owners_peers": ["founder", "own"], "members": {"a": "ada", "a2": "ada", "b": "bob", "c": "cy"}}
+MEDIAN = "Where they differ, the median counts, or the worse of two."
+ALL_PARTS = "the final loss, the final score and the final answers"
+
+
+def witnessed(first, final, **changes):
+    def witnesses(commit, peers):
+        return {"commit": commit} | dict.fromkeys(("loss", "score", "answers"), peers.split())
+
+    last = witnesses(1, final) | changes
+    return finished_status([2.0, 1.0], first_witnesses=witnesses(0, first), last_witnesses=last, **NAMES)
+
+
+@pytest.mark.parametrize(
+    ("status", "sentences"),
+    [
+        (witnessed("founder", "own"), ["Measured by the owner's machine."]),
+        (witnessed("a b own", "a b own"), ["Measured by member ada, member bob and the owner's machine.", MEDIAN]),
+        (
+            witnessed("founder", "a"),
+            [
+                "Measured by member ada. The model before training was measured by the owner's machine.",
+                f"Nobody could check {ALL_PARTS}, which member ada alone decided.",
+            ],
+        ),
+        (
+            witnessed("a b", "a a2 b"),  # two of the three learners are one member's
+            [
+                "Measured by member ada and member bob.",
+                MEDIAN,
+                f"Nobody could check {ALL_PARTS}, which member ada alone decided.",
+            ],
+        ),
+        (
+            witnessed("0123456789", "a b c", score=["b"]),
+            [
+                "Measured by member ada, member bob and member cy.",
+                "The model before training was measured by peer 01234567.",
+                MEDIAN,
+                "Nobody could check the final score, which member bob alone decided.",
+                "Nobody could check figures of the model before training, which peer 01234567 alone decided.",
+            ],
+        ),
+        (finished_status([2.0, 1.0]), []),
+        (
+            finished_status([2.0, 1.0]).model_copy(update={"heldout_measured_by": ["x", "y", "z"]}),
+            ["Measured by peer x, peer y and peer z.", MEDIAN, "Who gave the answers is not recorded."],
+        ),
+    ],
+)
+def test_the_report_says_who_measured_and_what_nobody_could_check(status, sentences):
+    assert report_of(status).measured_by == " ".join(sentences)
+    assert " ".join(sentences) in text_of(status)
+
+
+def test_a_members_name_stays_text_in_the_card(tmp_path):
+    name = "<b>[x](http://a.example)</b> `y`\n# z"
+    report = report_of(finished_status([2.0, 1.0], last_witnesses={"commit": 1, "loss": ["a"]}, members={"a": name}))
+    add_report(tmp_path, report.summary, report.facts, [], report.measured_by)
+    line = (tmp_path / "README.md").read_text().splitlines()[-1]
+    assert " ".join(name.split()) in html.unescape(line)
+    assert not [each for each in ("<", "[", "`", "http:", "a.example") if each in line]
 
 
 def test_a_long_run_keeps_its_first_its_highest_and_its_newest_scores():

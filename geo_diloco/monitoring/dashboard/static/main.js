@@ -115,6 +115,7 @@ function showReport(report) {
     return element("div", {}, element("h3", {}, ...lines(prompt)), element("ul", {}, ...items));
   };
   const sentences = [report.advice, ...report.facts].filter(Boolean).map((text) => element("p", {}, ...withCode(text)));
+  if (report.measured_by) sentences.push(element("p", {}, ...lines(report.measured_by)));
   fill("report", ...sentences, ...report.examples.map(example));
 }
 
