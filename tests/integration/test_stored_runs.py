@@ -13,6 +13,7 @@ import torch
 from transformers import AutoModelForCausalLM
 
 import geo_diloco
+from geo_diloco.common.machine_settings import NO_HOST
 from geo_diloco.config import PeerConfig
 from geo_diloco.errors import RefusedError
 from geo_diloco.manifest import InnerSpec
@@ -28,6 +29,7 @@ from tests.support.stored_runs import FIXTURES, NAMES, ROLES, copy_run
 
 pytestmark = pytest.mark.integration
 on_fixed_ports = pytest.mark.xdist_group("fixture-ports")
+BATCHES = 10
 
 
 @pytest.fixture(params=NAMES)
@@ -58,12 +60,29 @@ def test_export_has_the_committed_weights(root: Path, role: str) -> None:
     assert exported == {commit.fragment: commit.state_digest for commit in commits}
 
 
+def batches_after_a_restart(root: Path) -> set[bytes]:
+    """Start the founder and the learner without a DHT, and return the learner's first batches."""
+    with (
+        geo_diloco.found(root / "founder", port=PORT, dht_host=NO_HOST) as founder,
+        geo_diloco.join(founder.invite, run_dir=root / "learner", elector=False, dht_host=NO_HOST) as peer,
+    ):
+        model = peer.build_model()
+        learner = peer.learner(model, stored_optimizer(model, peer.manifest.inner))
+        seen = set()
+        for batch in itertools.islice(peer.data(), BATCHES):
+            seen.add(batch.numpy().tobytes())
+            learner.step(batch.numel())
+        return seen
+
+
 @pytest.mark.slow
 @on_fixed_ports
 def test_resume_with_the_stored_invite(root: Path) -> None:
+    """A full restart then continues the data."""
     invite = (root / "invite.txt").read_text().strip()
     before = json.loads((root / "learner" / "summary.json").read_text())
     chain = read_entries(root / "founder" / "chain.jsonl")
+    batches = []
     with (
         geo_diloco.found(root / "founder", port=PORT),
         Standby(Invite.parse(invite), PeerConfig(run_dir=root / "standby", announce="127.0.0.1")) as standby,
@@ -74,15 +93,19 @@ def test_resume_with_the_stored_invite(root: Path) -> None:
         learner = peer.learner(model, optimizer)
         assert learner.num_steps == before["step"] and optimizer.state
         for batch in peer.data():
+            batches.append(batch.numpy().tobytes())
             model(input_ids=batch, labels=batch).loss.backward()
             optimizer.step()
             optimizer.zero_grad()
             learner.step(batch.numel())
-            if standby.status()["commits"] >= before["commits"] + 4:
+            if len(batches) >= BATCHES and standby.status()["commits"] >= before["commits"] + 4:
                 break
     after = read_entries(root / "founder" / "chain.jsonl")
     assert len(after) > len(chain) and after[: len(chain)] == chain
     assert [replay(root / role / "tape.jsonl").divergence for role in ROLES] == [None] * 3
+
+    assert len(set(batches[:BATCHES])) == BATCHES
+    assert len(batches_after_a_restart(root) - set(batches)) == BATCHES
 
 
 WITH_NEXT_WIRE_VERSION = """
@@ -111,26 +134,6 @@ def test_a_new_wire_version_leaves_stored_data_valid(tmp_path: Path) -> None:
     roots = [copy_run(name, tmp_path) for name in NAMES]
     folders = [root / role for root in roots for role in ROLES]
     subprocess.run([sys.executable, "-c", WITH_NEXT_WIRE_VERSION, *folders], check=True)
-
-
-@pytest.mark.slow
-@on_fixed_ports
-@pytest.mark.usefixtures("direct_peers")
-def test_a_full_restart_continues_the_data(root: Path) -> None:
-    def train() -> set[bytes]:
-        with (
-            geo_diloco.found(root / "founder", port=PORT) as founder,
-            geo_diloco.join(founder.invite, run_dir=root / "learner", elector=False) as peer,
-        ):
-            model = peer.build_model()
-            learner = peer.learner(model, stored_optimizer(model, peer.manifest.inner))
-            seen = set()
-            for batch in itertools.islice(peer.data(), 10):
-                seen.add(batch.numpy().tobytes())
-                learner.step(batch.numel())
-            return seen
-
-    assert len(train() | train()) == 20
 
 
 @pytest.mark.slow
