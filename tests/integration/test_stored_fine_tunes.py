@@ -1,4 +1,7 @@
-"""A chat run, a script run and a run with a sparse plan, all written by 0.6.0, replay, export and resume."""
+"""Runs from `init` replay, export and resume.
+
+0.6.0 wrote a chat run, a script run and a run with a sparse plan. 0.13.0 wrote a short run from scratch.
+"""
 
 from __future__ import annotations
 
@@ -18,22 +21,32 @@ from geo_diloco.node import export, replay
 from geo_diloco.numerics.codecs import frame
 from geo_diloco.numerics.fragments import Layout, fragment_digest, gather
 from geo_diloco.runtime.storage.chain import read_entries
-from tests.fixtures.fine_tunes import COMMITS, running_relay, token_stream, train_builtin, train_script, train_until
-from tests.support.stored_runs import copy_run
+from tests.fixtures.fine_tunes import (
+    COMMITS,
+    TWO_LEARNERS,
+    running_relay,
+    token_stream,
+    train_builtin,
+    train_script,
+    train_two_until,
+    train_until,
+)
+from tests.support.stored_runs import commits_of, copy_run
 
 pytestmark = pytest.mark.integration
 on_fixed_ports = pytest.mark.xdist_group("fixture-ports")
-NAMES = ("chat", "script", "sparse")
+NAMES = {"chat": "release060", "script": "release060", "sparse": "release060", "scratch": "release013"}
+WITH_ADAPTER = ("chat", "script")
 ROLES = ("founder", "learner")
 NEW_COMMITS = 4
 
 
 def stored(name: str, to: Path) -> Path:
-    return copy_run(f"release060/{name}", to)
+    return copy_run(f"{NAMES[name]}/{name}", to)
 
 
-def commits_of(folder: Path) -> list[Any]:
-    return [entry for entry in read_entries(folder / "chain.jsonl") if entry.kind == "commit"]
+def plans_of(folder: Path) -> list[Any]:
+    return [entry.plan for entry in read_entries(folder / "chain.jsonl") if entry.kind == "plan"]
 
 
 def codecs_of(commit: Any, folder: Path) -> set[str]:
@@ -50,6 +63,15 @@ def with_adapter(root: Path, adapter: Path) -> PeftModel:
     return PeftModel.from_pretrained(AutoModelForCausalLM.from_pretrained(base), adapter)
 
 
+def assert_exports(root: Path, role: str) -> None:
+    folder = export(root / role, root / "model")
+    model = with_adapter(root, folder) if root.name in WITH_ADAPTER else AutoModelForCausalLM.from_pretrained(folder)
+    layout = Layout.from_json((root / "founder/layout.json").read_text())
+    tensors = dict(model.named_parameters(remove_duplicate=False))
+    exported = {p: fragment_digest(gather(tensors, layout, p)) for p in range(layout.num_fragments)}
+    assert exported == {commit.fragment: commit.state_digest for commit in commits_of(root / role)}
+
+
 @pytest.mark.parametrize("role", ROLES)
 @pytest.mark.parametrize("name", NAMES)
 def test_replay(tmp_path: Path, name: str, role: str) -> None:
@@ -62,16 +84,10 @@ def test_replay(tmp_path: Path, name: str, role: str) -> None:
 @pytest.mark.parametrize("role", ROLES)
 @pytest.mark.parametrize("name", NAMES)
 def test_export_has_the_committed_weights(tmp_path: Path, name: str, role: str) -> None:
-    root = stored(name, tmp_path)
-    folder = export(root / role, tmp_path / "model")
-    model = AutoModelForCausalLM.from_pretrained(folder) if name == "sparse" else with_adapter(root, folder)
-    layout = Layout.from_json((root / "founder/layout.json").read_text())
-    tensors = dict(model.named_parameters(remove_duplicate=False))
-    exported = {p: fragment_digest(gather(tensors, layout, p)) for p in range(layout.num_fragments)}
-    assert exported == {commit.fragment: commit.state_digest for commit in commits_of(root / role)}
+    assert_exports(stored(name, tmp_path), role)
 
 
-@pytest.mark.parametrize("name", ["chat", "script"])
+@pytest.mark.parametrize("name", WITH_ADAPTER)
 def test_the_merged_export_agrees_with_the_adapter(tmp_path: Path, name: str) -> None:
     root = stored(name, tmp_path)
     adapted = with_adapter(root, export(root / "founder", tmp_path / "adapter"))
@@ -83,8 +99,9 @@ def test_the_merged_export_agrees_with_the_adapter(tmp_path: Path, name: str) ->
         assert not torch.allclose(logits, adapted(**inputs).logits, atol=1e-4)
 
 
-def test_the_chats_give_the_stored_token_stream(tmp_path: Path) -> None:
-    root = stored("chat", tmp_path)
+@pytest.mark.parametrize("name", ["chat", "scratch"])
+def test_the_data_gives_the_stored_token_stream(tmp_path: Path, name: str) -> None:
+    root = stored(name, tmp_path)
     assert token_stream(root / "founder") == json.loads((root / "stream.json").read_text())
 
 
@@ -138,7 +155,7 @@ def test_the_script_run_resumes_with_its_trainer(tmp_path: Path) -> None:
 def test_the_sparse_run_resumes_with_the_codecs_of_its_plan(tmp_path: Path) -> None:
     root = stored("sparse", tmp_path)
     folder = root / "founder"
-    plan = [entry.plan for entry in read_entries(folder / "chain.jsonl") if entry.kind == "plan"][-1]
+    plan = plans_of(folder)[-1]
     commits = commits_of(folder)
     assert plan.is_sparse_up and plan.is_sparse_down
     assert [codecs_of(each, folder) for each in (commits[0], commits[-1])] == [{"int4"}, {"sparse"}]
@@ -146,3 +163,44 @@ def test_the_sparse_run_resumes_with_the_codecs_of_its_plan(tmp_path: Path) -> N
         assert_trains_on(root, founder, train_builtin)
     assert codecs_of(commits_of(folder)[len(commits)], folder) == {"sparse"}
     assert_replays(root)
+
+
+@pytest.mark.slow
+@on_fixed_ports
+@pytest.mark.usefixtures("direct_peers")
+def test_the_run_from_scratch_resumes_with_its_plan_for_two_learners(tmp_path: Path) -> None:
+    root = stored("scratch", tmp_path)
+    folder = root / "founder"
+    manifest = json.loads((folder / "manifest.json").read_text())
+    before = {name: json.loads((root / name / "summary.json").read_text()) for name in TWO_LEARNERS}
+    chain = read_entries(folder / "chain.jsonl")
+    num_commits = len(commits_of(folder))
+    plan = plans_of(folder)[-1]
+    assert 2 * plan.batch_size == manifest["adaptive"]["batch_size"]
+    assert plan.eta > manifest["adaptive"]["eta"]
+    planned = {name: getattr(plan, name) for name in ("batch_size", "learning_rate", "warmup_steps", "merge", "eta")}
+
+    def last_steps() -> dict[str, int]:
+        commits = commits_of(folder)[num_commits:]
+        return {each.peer: each.last_step for commit in commits for each in commit.participants}
+
+    def has_trained() -> bool:
+        """If one learner is very late, the syncer first plans for the other alone."""
+        has_plan = all(getattr(plans_of(folder)[-1], name) == value for name, value in planned.items())
+        return has_plan and len(last_steps()) == 2 and len(commits_of(folder)) >= num_commits + NEW_COMMITS
+
+    with geo_diloco.found(folder) as founder:
+        resumed = founder.status()
+        train_two_until(root, has_trained)
+        assert not founder.is_finished, "the run ended before both learners had trained by its plan"
+
+    assert resumed["plan"]["batch_size"] == plan.batch_size
+    assert resumed["rules"]["eta"]["value"] == plan.eta
+    assert resumed["schedule"]["stop_tokens"] == manifest["stop"]["tokens"]
+    assert read_entries(folder / "chain.jsonl")[: len(chain)] == chain
+    for name, summary in before.items():
+        assert f"resuming after step {summary['step']} " in (root / name / "log.jsonl").read_text()
+        assert last_steps()[summary["peer"]] > summary["step"]
+    assert token_stream(folder) == json.loads((root / "stream.json").read_text())
+    assert_replays(root)
+    assert_exports(root, "founder")

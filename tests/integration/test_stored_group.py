@@ -1,23 +1,29 @@
-"""A group, a membership and a stopped `finetune` of described rows, all written by 0.12.0, still work."""
+"""Stored groups and memberships still work.
+
+0.12.0 wrote a stopped `finetune` of described rows. 0.13.0 wrote a trusted member, and one that holds a finished model.
+"""
 
 import json
 
 import pytest
+import torch
+from safetensors.torch import load_file
 
 from geo_diloco.groups.membership import MemberFolder
 from geo_diloco.node import replay
 from geo_diloco.runtime.storage.chain import read_entries
 from tests.fixtures.fine_tunes import COMMITS, token_stream
 from tests.support.script_runs import command
-from tests.support.stored_group import StoredGroup
+from tests.support.stored_group import STOPPED, TRUSTED, WAITING, StoredGroup
+from tests.support.stored_runs import commits_of
 
 pytestmark = pytest.mark.integration
 on_fixed_ports = pytest.mark.xdist_group("fixture-ports")
 
 
 @pytest.fixture
-def group(tmp_path):
-    with StoredGroup(tmp_path) as stored:
+def group(request, tmp_path):
+    with StoredGroup(tmp_path, getattr(request, "param", STOPPED)) as stored:
         yield stored
 
 
@@ -33,6 +39,7 @@ def test_the_described_rows_give_the_stored_token_stream(group):
 
 
 @on_fixed_ports
+@pytest.mark.parametrize("group", [STOPPED, TRUSTED, WAITING], indirect=True)
 def test_the_group_keeps_its_invite_and_its_member(group, monkeypatch):
     monkeypatch.setattr("geo_diloco.groups.host.ROLL_CALL_S", 0.0)
     monkeypatch.setenv("XDG_STATE_HOME", str(group.root / "owner"))
@@ -42,7 +49,9 @@ def test_the_group_keeps_its_invite_and_its_member(group, monkeypatch):
 
     (stored,) = group.read("members.json")
     (listed,) = json.loads(command("group", "members", "--json"))
-    assert listed.items() >= (stored | {"state": "offline"}).items()
+    only_online = dict.fromkeys(stored.keys() & {"stands_by", "holds_model"}, False)
+    assert listed.items() >= (stored | only_online | {"state": "offline"}).items()
+    assert listed["trusted"] == (group.root.name != "group")
 
     monkeypatch.setenv("XDG_STATE_HOME", str(group.root / "member"))
     assert MemberFolder.existing("lab").identity().peer_id == stored["id"]
@@ -82,3 +91,39 @@ def test_the_stopped_finetune_resumes_with_its_own_plan_and_budget(group):
     assert merged[0].last_step > learner["step"]
     assert (group.root / "model/model.safetensors").exists()
     assert replay(group.founder / "tape.jsonl").divergence is None
+
+
+@pytest.mark.parametrize("group", [WAITING], indirect=True)
+def test_the_tapes_of_a_handed_over_run_replay(group):
+    standby = group.wait_model()
+    assert replay(group.founder / "tape.jsonl").divergence is None
+    result = replay(standby / "tape.jsonl")
+    assert result.divergence is None
+    assert result.updates_checked == len(commits_of(standby)) > 0
+
+
+@pytest.mark.slow
+@on_fixed_ports
+@pytest.mark.parametrize("group", [WAITING], indirect=True)
+def test_the_waiting_model_is_collected(group, monkeypatch):
+    monkeypatch.setenv("XDG_STATE_HOME", str(group.root / "owner"))
+    commits = commits_of(group.wait_model())
+    assert commits and not commits_of(group.founder)
+
+    group.start_member()
+    group.wait(lambda: json.loads(command("group", "members", "--json"))[0]["holds_model"], "the member's check-in")
+    output = group.finetune()
+    group.wait(lambda: not group.run_folders(), "the member to delete the collected model")
+    assert group.stop("member") == 0
+
+    assert "resuming the unfinished run" in output
+    assert "Traceback" not in output + group.log("member")
+    assert commits_of(group.founder) == commits
+    assert replay(group.founder / "tape.jsonl").divergence is None
+    assert group.read("model/geo_diloco.json")["final"]
+    assert not group.read("owner/geo_diloco/groups/lab/group.json")["awaited"]
+
+    weights = load_file(group.root / "model/model.safetensors")
+    base = load_file(group.root / "base/model.safetensors")
+    torch.testing.assert_close(weights, load_file(group.root / "expected.safetensors"))
+    assert any(not torch.allclose(weights[name], base[name], atol=1e-3) for name in base)

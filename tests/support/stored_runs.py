@@ -7,6 +7,8 @@ import shutil
 from pathlib import Path
 from typing import Any
 
+from geo_diloco.runtime.storage.chain import read_entries
+
 FIXTURES = Path(__file__).parent.parent / "fixtures"
 NAMES = sorted(path.parent.name for path in FIXTURES.glob("*/invite.txt"))
 ROLES = ("founder", "standby", "learner")
@@ -25,6 +27,10 @@ def founder_at(name: str, port: int, to: Path) -> Path:
     folder = copy_run(name, to) / "founder"
     (folder / "ports.json").write_text(json.dumps({"http": port, "dht": 0, "host": "127.0.0.1"}))
     return folder
+
+
+def commits_of(folder: Path) -> list[Any]:
+    return [entry for entry in read_entries(folder / "chain.jsonl") if entry.kind == "commit"]
 
 
 def stored_status(name: str, role: str = "founder") -> dict[str, Any]:
