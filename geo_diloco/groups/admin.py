@@ -170,6 +170,6 @@ def revoke_in_awaited_runs(folder: GroupFolder, warn: Callable[[str], None]) -> 
                 revoke_lost_rights(each.root, record.members, is_served=is_served)
             except DirectoryError:
                 if is_served:
-                    warn(f"no machine of run {run[:8]} answers, so they learn of this when its command reaches them")
+                    warn(f"run {run[:8]} has no syncer within reach now; repeat its command to tell all its machines")
             except GeoDilocoError as error:
                 warn(f"nothing was revoked in run {run[:8]}, and its command will try again: {error}")

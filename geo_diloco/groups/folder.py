@@ -25,11 +25,11 @@ ONLINE_S = 10.0
 ID_PREFIX_MIN = 6
 SHORT_ID = 8
 """The characters of an id that commands print."""
+PRINTED_ID = re.compile(rf"[0-9a-f]{{{SHORT_ID}}}|[0-9a-f]{{64}}")
 MEMBERS_MAX = 128
 PEERS_KEPT = 64
 NEEDS_UPGRADE = "needs a newer geo-diloco, 0.13.0 or later"
 _LOCK_POLL_S = 0.2
-_PRINTED_ID = re.compile(rf"[0-9a-f]{{{SHORT_ID}}}|[0-9a-f]{{64}}")
 
 
 class GroupAddress(BaseModel):
@@ -305,7 +305,7 @@ class GroupFolder:
         """
         everybody = record.members | record.departed
         found = [key for key in everybody if len(wanted) >= ID_PREFIX_MIN and key.startswith(wanted)]
-        if not _PRINTED_ID.fullmatch(wanted):
+        if not PRINTED_ID.fullmatch(wanted):
             named = [key for key, each in everybody.items() if each.name == wanted and key not in found]
             found += [key for key in named if key in record.members] or named
         if len(found) == 1:

@@ -14,6 +14,7 @@ from geo_diloco.common.relay_address import RelayAddress
 from geo_diloco.errors import ConfigError, RunDirError
 from geo_diloco.groups.folder import (
     MEMBERS_MAX,
+    PRINTED_ID,
     GroupAddress,
     GroupFolder,
     GroupRecord,
@@ -186,6 +187,8 @@ def _admit(record: GroupRecord, check_in: CheckIn) -> bool:
             return False
         record.members[key] = record.departed.pop(key, None) or MemberRecord(name=check_in.name)
     member = record.members[key]
+    if PRINTED_ID.fullmatch(member.name):  # no command takes that for a name
+        member.name = check_in.name
     member.device = check_in.device
     member.has_gpu = check_in.has_gpu
     member.is_outdated = "standby" not in check_in.model_fields_set

@@ -93,6 +93,12 @@ class GroupRun(Run):
     def trust(self, *names):
         self.command("group", "trust", "lab", *names)
 
+    def fail_to_remove(self, holder):
+        self.may_fail = {"remove"}
+        self.begin("remove", "group", "remove", "lab", holder)
+        assert self.ended("remove") == 2
+        assert "would lose the finished model" in self.log("remove")
+
     def members(self):
         return {each["name"]: each for each in self.ask("group", "members")} if self.member_names else {}
 
@@ -204,7 +210,10 @@ class GroupRun(Run):
         return sum(each["tokens_merged"] > 0 for each in status["learners"] + status["contributors"])
 
     def _finish_without_owner(self):
-        """The last member restarts while the owner is away, and the trusted one once it holds the model."""
+        """The last member restarts while the owner is away, and the trusted one once it holds the model.
+
+        That one first declines to serve it, so the owner must wait.
+        """
         trusted = self.member_names[0]
         last = self.member_names[-1]
         self.lose_owner()
@@ -214,9 +223,13 @@ class GroupRun(Run):
             self.expect_end(name)
         self.wait(lambda: list(self.state_of(trusted).glob("memberships/*/*/standby/complete")), "the report")
         self.stop_member(trusted)
-        self.start_member(trusted)
+        self.start_member(trusted, "--no-mirror")
         self.wait_waiting([trusted])
         self.repeat()
+        self.wait_said(self.founder, f"waiting for the finished model, but {trusted} declines")
+        self.fail_to_remove(trusted)
+        self.stop_member(trusted)
+        self.start_member(trusted)
         self.expect_end(self.founder)
 
     def restart(self, name, start, number=signal.SIGKILL):

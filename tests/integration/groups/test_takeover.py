@@ -68,6 +68,7 @@ def test_a_finished_model_waits_until_its_holder_can_serve_it(tmp_path):
         run.finetune("model", "--epochs", 0.5, "--detach")
         run.expect_end(run.owner)
         run.arguments = run.arguments[:-1]
+        run.wait_ready([holder])
         run.allow(math.inf)
         run.wait(lambda: list(run.state_of(holder).glob("memberships/*/*/standby/complete")), "the report")
         (standby,) = run.state_of(holder).glob("memberships/*/*/standby")
@@ -80,8 +81,7 @@ def test_a_finished_model_waits_until_its_holder_can_serve_it(tmp_path):
         run.wait_said(run.owner, f"waiting for the finished model, but {holder} could not stand by")
         assert "--max-memory" in run.log(run.owner)
         assert run.stop(run.owner, signal.SIGINT) == 130
-        refusal = run.run("remove", "group", "remove", "lab", holder, status=2)
-        assert "would lose the finished model" in refusal
+        run.fail_to_remove(holder)
         assert run.members()[holder]["holds_model"]
 
         run.stop_member(holder)

@@ -100,6 +100,8 @@ def test_an_id_is_not_diverted_by_a_member_with_that_name(lab):
     said = command("group", "trust", "lab", ADA[:8])
     assert said == f"ada (id {ADA[:8]}, cpu) may now take over the runs of lab\n"
     assert lab.trusted() == {ADA}
+    lab.check_in(EVE, "eve")
+    assert f"removed eve (id {EVE[:8]}" in command("group", "remove", "lab", "eve")
 
 
 @pytest.mark.parametrize("wanted", ["ada", ADA[:6]])
