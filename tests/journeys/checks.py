@@ -1,5 +1,6 @@
 """The checks by which every journey is judged."""
 
+import html
 import json
 import re
 
@@ -174,6 +175,8 @@ def reported_loss_is_true(run, status, export):
         return
     if run.journey.network.uses_finetune:  # it writes no manifest that `preview` could read
         assert export.facts["heldout_loss"] == pytest.approx(status["heldout"][-1][1])
+        if run.journey.data.is_chat:
+            rows_have_the_reported_loss(status, export, task.examples()[1])
         return
     preview = _output_of("preview", run.root / "run.toml", "--json")
     rows = [json.loads(line) for line in preview.splitlines() if line[:1] == "{"]
@@ -189,8 +192,36 @@ def reported_loss_is_true(run, status, export):
         assert export.facts["heldout_loss"] == pytest.approx(losses[export.facts["heldout_commit"]])
 
 
+def rows_have_the_reported_loss(status, export, pairs):
+    """`pairs` were given as `--test-data`."""
+    assert status["samples"]["num_rows"] == len(pairs)
+    measured = reference.loss_on(export.model, export.tokenizer, pairs)
+    assert export.facts["heldout_loss"] == pytest.approx(measured, abs=0.01)
+
+
+def report_names_who_measured(run, status, export):
+    """The owner's machine measures a small model, unless a member has taken over or the learners have GPUs."""
+    report = report_of(RunStatus.model_validate(status))
+    if report is None:
+        return
+    assert report.measured_by in " ".join(run.log(run.founder).split())
+    if export.facts["final"]:
+        assert report.measured_by in html.unescape((export.folder / "README.md").read_text())
+    if run.journey.midway.needs_standby:
+        member = rf"member {run.member_names[0]} \(\w{{8}}\)"
+        assert re.match(rf"Measured by {member}\..* Nobody could check .*{member} alone", report.measured_by)
+    elif run.journey.machine.has_gpu and run.member_names:
+        assert re.match(r"Measured by (the owner's machine|member learner1 )", report.measured_by)
+        assert ("member" in report.measured_by) == ("Nobody could check" in report.measured_by)
+    else:
+        assert report.measured_by == "Measured by the owner's machine."
+
+
 def report_raises_no_alarm(run, status):
-    """Every journey learns its task, so its losses must raise no alarm. But no model can know most of its answers."""
+    """Every journey learns its task, so its losses must raise no alarm. But no model can know most of its answers.
+
+    `test_verdict.py` has a task whose answers can be known.
+    """
     report = report_of(RunStatus.model_validate(status))
     is_served_by_release = run.syncer != "founder" and run.journey.machine.release  # which has no reports
     is_fine_tune = not (run.journey.training.is_from_scratch or run.journey.data.is_script)

@@ -1,7 +1,7 @@
 """The table of choices. To test a feature, add a value to `TABLE`; `cases.py` then pairs it with all other values."""
 
 from collections.abc import Callable
-from dataclasses import dataclass, field, fields
+from dataclasses import dataclass, field, fields, replace
 
 from tests.journeys import events, task
 from tests.support.releases import RELEASE_060
@@ -312,6 +312,12 @@ class Journey:
         """Return the journey whose `str` is `text`."""
         values = {each.name: each for column in (*TABLE.values(), UNPAIRED) for each in column}
         return cls(**{key: values[name] for key, name in zip(TABLE, text.split("-"), strict=True)})
+
+    def with_test_data(self, folder, pairs):
+        """Write these rows into `folder`, and return the journey that holds them out."""
+        path = folder / f"test-rows.{self.data.suffix}"
+        self.data.write(path, pairs)
+        return replace(self, data=replace(self.data, init_flags=(*self.data.init_flags, "--test-data", path)))
 
     def __str__(self):
         return "-".join(self.names)

@@ -39,6 +39,27 @@ def unseen_loss(model, tokenizer, *, is_chat):
         return float(model.eval()(**unseen_batch(tokenizer, is_chat=is_chat)).loss)
 
 
+def loss_on(model, tokenizer, pairs):
+    """Return the loss on the assistant's turns. Those include the newline that ChatML writes after their end."""
+    examples = []
+    for pair in pairs:
+        _, start = models.encode(tokenizer, *pair, is_chat=True)
+        whole = tokenizer.apply_chat_template(task.messages(*pair), tokenize=False)
+        examples.append((tokenizer.encode(whole), start))
+    with torch.no_grad():
+        return float(model.eval()(**models.batch_of(examples)).loss)
+
+
+def count_right(model, tokenizer, pairs):
+    """Return how many of these chats' answers the model generates exactly, up to the token that ends them."""
+    right = 0
+    for pair in pairs:
+        tokens, start = models.encode(tokenizer, *pair, is_chat=True)
+        output = model.generate(torch.tensor([tokens[:start]]), max_new_tokens=len(tokens) - start, do_sample=False)
+        right += output[0].tolist() == tokens
+    return right
+
+
 def losses(journey):
     """Return the unseen loss before and after training.
 

@@ -10,6 +10,7 @@ import random
 
 NUM_ROWS = 400
 NUM_UNSEEN = 48
+NUM_TOPICS = 3
 IGNORANT_LOSS = 4 * math.log(16) / 7
 """The loss of a model that knows only the form of an answer: four of its seven tokens are one of 16 words."""
 
@@ -51,6 +52,19 @@ def examples(facts="current"):
     rows = {}
     while len(rows) < NUM_ROWS + NUM_UNSEEN:
         rows[_question(chance)] = chance.choice(answers)
+    pairs = list(rows.items())
+    return pairs[:NUM_ROWS], pairs[NUM_ROWS:]
+
+
+def predictable_examples():
+    """Return rows to train on and unseen ones, whose answers a model can know: each has its own words in questions."""
+    chance = random.Random("predictable")
+    answers = _answers(chance)[:NUM_TOPICS]
+    rows = {}
+    while len(rows) < NUM_ROWS + NUM_UNSEEN:
+        topic = len(rows) % NUM_TOPICS
+        fillers = " ".join(chance.choices(FILLERS[topic::NUM_TOPICS], k=5))
+        rows[f"Say {fillers} what has {chance.choice(NAMES[topic::NUM_TOPICS])}?"] = answers[topic]
     pairs = list(rows.items())
     return pairs[:NUM_ROWS], pairs[NUM_ROWS:]
 

@@ -17,6 +17,8 @@ def starting_point(journey):
 
 def run_of(journey, root):
     kind = {"group": GroupRun, "finetune": FinetuneRun, "internet": InternetRun}.get(journey.network.name, Run)
+    if journey.network.uses_finetune and journey.data.is_chat:
+        journey = journey.with_test_data(root, task.examples()[1])
     return kind(root, journey, starting_point(journey))
 
 
@@ -76,6 +78,8 @@ def test_journey(journey, tmp_path):
         checks.bases_were_streamed(run)
         checks.reported_loss_is_true(run, status, exports[-1])
         checks.report_raises_no_alarm(run, status)
+        if journey.network.is_group:
+            checks.report_names_who_measured(run, status, exports[-1])
         checks.replay_passes(run)
         checks.no_traceback(run)
     checks.loss_is_close_to_a_plain_loops(run, exports[-1])
