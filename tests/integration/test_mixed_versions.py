@@ -1,5 +1,7 @@
 """The released code, taken from git history, meets the current code as real processes."""
 
+import math
+
 import pytest
 
 from geo_diloco.cli.monitor.status_text import status_text
@@ -10,10 +12,12 @@ from geo_diloco.tools.admin.access.invites import rotate_token
 from geo_diloco.tools.admin.access.revocation import pardon, revoke
 from geo_diloco.tools.admin.finish import finish
 from geo_diloco.version import __version__
+from tests.fixtures.groups import allow, founder_folder
 from tests.support.forks import REPOSITORY
 from tests.support.peers import Peers
-from tests.support.releases import RELEASE_012, RELEASE_050, RELEASE_060, WIRE_5, WIRE_6, released_code
-from tests.support.stored_group import StoredGroup
+from tests.support.releases import RELEASE_012, RELEASE_013, RELEASE_050, RELEASE_060, WIRE_5, WIRE_6, released_code
+from tests.support.stored_group import TRUSTED, StoredGroup
+from tests.support.stored_runs import commits_of
 from tests.support.tiers import weekly
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(900)]
@@ -28,8 +32,10 @@ election = { lease_seconds = 4.0, electors = 3, one_machine = true }
 PLAIN = 'model = { factory = "tests.support.tiny_language:tiny_language", factory_arguments = { width = 4 } }'
 WITH_BUFFERS = 'model = { factory = "tests.support.normalized_language:normalized_language" }'
 STRANGER = "a" * 64
-each_compatible_release = pytest.mark.parametrize("commit", [WIRE_6, RELEASE_050, RELEASE_060, RELEASE_012])
-each_release_weekly = pytest.mark.parametrize("commit", [RELEASE_060, RELEASE_012, *weekly(WIRE_6, RELEASE_050)])
+WITH_GROUPS = [RELEASE_012, RELEASE_013]
+each_compatible_release = pytest.mark.parametrize("commit", [WIRE_6, RELEASE_050, RELEASE_060, *WITH_GROUPS])
+each_release_weekly = pytest.mark.parametrize("commit", [RELEASE_060, *WITH_GROUPS, *weekly(WIRE_6, RELEASE_050)])
+each_release_with_groups = pytest.mark.parametrize("commit", WITH_GROUPS)
 on_fixed_ports = pytest.mark.xdist_group("fixture-ports")
 
 
@@ -194,16 +200,50 @@ def check_a_members_run(group, *flags, owner=REPOSITORY, member=REPOSITORY):
 
 
 @on_fixed_ports
-def test_a_released_member_trains_a_new_run_of_an_upgraded_owner(tmp_path):
+@each_release_with_groups
+def test_a_released_member_trains_a_new_run_of_an_upgraded_owner(tmp_path, commit):
     with StoredGroup(tmp_path) as group:
-        record = check_a_members_run(group, "--epochs", 0.5, member=released_code(RELEASE_012))
+        record = check_a_members_run(group, "--epochs", 0.5, member=released_code(commit))
     assert record["run"] != group.founder.name
 
 
 @on_fixed_ports
-def test_an_upgraded_member_completes_the_run_of_a_released_owner(tmp_path):
+@each_release_with_groups
+def test_an_upgraded_member_completes_the_run_of_a_released_owner(tmp_path, commit):
     with StoredGroup(tmp_path) as group:
         before = group.read(group.members_run / "summary.json")
-        record = check_a_members_run(group, owner=released_code(RELEASE_012))
+        record = check_a_members_run(group, owner=released_code(commit))
     assert record["run"] == group.founder.name
     assert record["run_tokens"][before["peer"]] > before["tokens"]
+
+
+@on_fixed_ports
+@pytest.mark.parametrize("commit", [RELEASE_013])
+@pytest.mark.parametrize("released", ["owner", "member"])
+def test_a_trusted_member_finishes_a_detached_run_and_the_owner_collects_it(tmp_path, released, commit):
+    code = {"owner": REPOSITORY, "member": REPOSITORY} | {released: released_code(commit)}
+    flags = "--epochs", 1
+    with StoredGroup(tmp_path, TRUSTED) as group:
+        allow(group.root, 0)
+        group.start_member(code["member"], is_held=True)
+        output = group.finetune(*flags, "--detach", code=code["owner"])
+        assert "member goes on with the run" in output
+        founder = founder_folder(group.root)
+        assert not commits_of(founder)
+
+        allow(group.root, math.inf)
+        commits = commits_of(group.wait_model())
+        output += group.finetune(*flags, code=code["owner"])
+        group.wait(lambda: not group.run_folders(), "the member to delete the collected model")
+        assert group.stop("member") == 0
+
+    assert commits and commits_of(founder) == commits
+    facts = group.read("model/geo_diloco.json")
+    assert facts["final"]
+    assert facts["commit"] == len(commits)
+    record = group.read("owner/geo_diloco/groups/lab/group.json")
+    (member,) = record["members"].values()
+    assert member["is_trusted"]
+    assert sum(member["run_tokens"].values()) > 0
+    assert not record["awaited"]
+    assert "Traceback" not in output + group.log("member")
