@@ -185,7 +185,7 @@ def _admit(record: GroupRecord, check_in: CheckIn) -> bool:
         has_invite = hmac.compare_digest(check_in.proof, admission_proof(record.secret, key))
         if not has_invite or len(record.members) >= MEMBERS_MAX:
             return False
-        record.members[key] = record.departed.pop(key, None) or MemberRecord(name=check_in.name)
+        record.members[key] = record.departed.pop(key, MemberRecord(name=check_in.name))
     member = record.members[key]
     if PRINTED_ID.fullmatch(member.name):  # no command takes that for a name
         member.name = check_in.name

@@ -137,7 +137,7 @@ class GroupCrew:
         before = self._rights()
         self.members = self._host.members()
         self._has_stale_rights |= bool(before - self._rights())
-        serves_here = status.role == "syncer" and status.is_founder
+        serves_here = status.role == "syncer" and bool(status.is_founder)
         self._is_overtaken = serves_here and status.lineage > 0 and not status.finished
         if self._has_stale_rights and status.role == "syncer":
             self._revoke()
