@@ -8,7 +8,7 @@ from contextlib import suppress
 
 from geo_diloco.common.observability import EventLog
 from geo_diloco.errors import RunDirError
-from geo_diloco.groups.folder import GroupFolder, MemberRecord
+from geo_diloco.groups.folder import SHORT_ID, GroupFolder, MemberRecord
 from geo_diloco.groups.runs.crew import LEARNER_FOLDER
 from geo_diloco.manifest import PeerId, RunId, Seq
 from geo_diloco.node.folder.evaluators import record_evaluators
@@ -108,4 +108,4 @@ def _own_peers(folder: RunDir) -> list[str]:
 
 def _member_names(members: Mapping[str, MemberRecord]) -> dict[str, str]:
     """Return the member of each peer. The id tells apart members that have chosen one name."""
-    return {peer: f"{member.name[:64]} ({key[:8]})" for key, member in members.items() for peer in member.peers}
+    return {peer: f"{member.name[:64]} ({key[:SHORT_ID]})" for key, member in members.items() for peer in member.peers}

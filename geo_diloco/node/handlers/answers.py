@@ -118,7 +118,8 @@ class AnswerKeeper:
         manifest = self._ctx.manifest
         with self._changing:
             if has_report(manifest):
-                self.samples = (self.samples or SamplesInfo()).with_witnesses(commit, **{part: sorted(peers)})
+                witnesses: dict[str, list[str]] = {part: sorted(peers)}
+                self.samples = (self.samples or SamplesInfo()).with_witnesses(commit, **witnesses)
                 self._change({"owners_peers": sorted({*self.samples.owners_peers, manifest.founder})})
 
     # ---- what learners measure
