@@ -16,6 +16,7 @@ from geo_diloco.node import amend, export, list_snapshots
 from geo_diloco.node.api.standby import Standby
 from geo_diloco.node.handlers import evaluation, evaluation_model
 from geo_diloco.protocol.events import EvaluationOffered
+from geo_diloco.protocol.syncer.delegation import Delegation
 from geo_diloco.runtime.wire.status import RunStatus
 from geo_diloco.training.evaluation import cost, requested
 from geo_diloco.training.evaluation.heldout import heldout_loss
@@ -171,6 +172,21 @@ def test_a_founder_that_resumes_at_the_end_waits_for_the_gpu(tmp_path, monkeypat
         wait_until(lambda: is_trained(RunStatus.parse(founder.status())), "the closing rounds to give the learner up")
         batches = learn(founder, tmp_path / "learner")
         assert founder.wait_finished(LIMIT_S)
+    checked_export(tmp_path / "founder", batches)
+    assert not own_passes
+
+
+def test_the_end_waits_for_a_gpu_that_cannot_measure_just_then(tmp_path, monkeypatch, own_passes):
+    with ThreadPoolExecutor(1) as pool, found(tmp_path, 750) as founder:
+        learner = pool.submit(learn, founder, tmp_path / "learner")
+        wait_until(lambda: founder.status()["heldout"], "the first loss")
+        with monkeypatch.context() as paused:
+            paused.setattr(Delegation, "_can_measure", lambda self, member: False)
+            amend(str(tmp_path / "founder"), [f"stop.commits={founder.status()['commits'] + 6}"])
+            wait_until(lambda: is_trained(RunStatus.parse(founder.status())), "the end of the training")
+            assert not founder.wait_finished(2)
+        assert founder.wait_finished(LIMIT_S)
+        batches = learner.result()
     checked_export(tmp_path / "founder", batches)
     assert not own_passes
 
