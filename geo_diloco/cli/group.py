@@ -122,7 +122,7 @@ def _table(found: Sequence[Mapping[str, Any]]) -> str:
     for each in found:
         state = f"{each['state']}: {each['detail']}" if each["detail"] else each["state"]
         if each["holds_model"]:
-            state += "; holds a finished model, which its command collects"
+            state += "; holds a finished model, which your repeated command collects"
         elif each["stands_by"]:
             state += "; can serve the run"
         if each["standby_obstacle"]:
@@ -215,8 +215,10 @@ def leave(
     ]
     if not _may_lose(losses, f"leaving {membership.invite.name}", yes=yes):
         raise typer.Exit(1)
-    leave_group(membership)
+    was_heard = leave_group(membership)
     answer(f"this machine has left {membership.invite.name}")
+    if not was_heard:
+        answer("Its owner is away, and will see this machine as offline until `geo-diloco group remove` names it.")
 
 
 def join_group(invite: GroupInvite, settings: PeerConfig, for_runs: Mapping[str, object], *, at_login: bool) -> None:

@@ -120,7 +120,9 @@ class MachineSettings(_Model):
         commands=("start", "doctor"),
         scope="learner",
     )
-    name: str = _general("", "What the run's owner sees this machine as. [default: its host name]", scope="both")
+    name: str = _general(
+        "", "What the run's owner sees this machine as. A group keeps the first. [default: its host name]", scope="both"
+    )
     threads: int = _general(
         0,
         "CPU threads for torch; 0 uses all cores. [default: 0]",

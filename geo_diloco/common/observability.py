@@ -49,6 +49,8 @@ class EventLog:
         """A callback that takes a failure's topic and cause, and returns True if the failure is already reported
         elsewhere. Such a failure is logged at debug level.
         """
+        self.explained_topics: Collection[str] = ()
+        """Topics that a command explains better by itself at present. They are logged at debug level."""
         self.owner_folder = ""
         """In a founder's log, its quoted folder, which replaces the placeholder RUN_DIR in advice."""
         size = None if keep_history else LOG_SEGMENT_BYTES
@@ -91,7 +93,8 @@ class EventLog:
             self._last.clear()
             self._warned.clear()
         self._last[topic] = text
-        if level in ("warning", "error") and cause is not None and self.is_redundant(topic, cause):
+        is_redundant = level in ("warning", "error") and cause is not None and self.is_redundant(topic, cause)
+        if is_redundant or topic in self.explained_topics:
             level = "debug"
         if _RANK[level] < self._rank and not ends_warning:
             return

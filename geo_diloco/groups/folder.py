@@ -311,6 +311,9 @@ class GroupFolder:
         if len(found) == 1:
             return found[0]
         problem = f"{len(found) or 'no'} members of {self.name} match {printable(wanted[:64])!r}"
+        if not found and PRINTED_ID.fullmatch(wanted):
+            remedy = f"give one from the ID column of `geo-diloco group members {self.name}`"
+            raise ConfigError(f"{problem}, which counts only as an id", remedy=remedy)
         if not found:
             raise ConfigError(problem, remedy=f"give a name or an id from `geo-diloco group members {self.name}`")
         machines = ", ".join(everybody[key].describe(key) for key in found[:4])

@@ -28,6 +28,7 @@ from geo_diloco.errors import (
     UserError,
 )
 from geo_diloco.groups.client import GroupClient, ask_standbys
+from geo_diloco.groups.folder import SHORT_ID
 from geo_diloco.groups.membership import ABANDONED_S, MemberFolder, OngoingRun
 from geo_diloco.groups.process import JoinOrder, LearnerOutcome, PeerProcess
 from geo_diloco.groups.site import TorchrunNode, start_learners
@@ -447,7 +448,7 @@ def serve_group(
         commands = stack.enter_context(ExitStack())  # `geo-diloco leave` returns when this closes
         folder = hold(membership.root)
         stack.callback(folder.release)
-        member_id = membership.enter().peer_id[:8]
+        member_id = membership.enter().peer_id[:SHORT_ID]
         device, has_gpu = _describe_device(config, say)
         if node is not None:
             device = f"{node.world_size} x {device}"
@@ -556,18 +557,22 @@ def _obey(member: GroupMember, membership: MemberFolder, request: str) -> PeerSt
     )
 
 
-def leave_group(membership: MemberFolder) -> None:
-    """Stop the member, tell the owner if it answers, and delete the key, without which no run admits this machine."""
+def leave_group(membership: MemberFolder) -> bool:
+    """Stop the member, tell the owner if it answers, and delete the key, without which no run admits this machine.
 
-    async def take_leave() -> None:
+    Return whether the owner was told.
+    """
+
+    async def take_leave() -> Announcement | None:
         async with make_session() as session:
-            await GroupClient(membership, session, name="").check_in(state=MemberState.LEFT)
+            return await GroupClient(membership, session, name="").check_in(state=MemberState.LEFT)
 
     if is_held(membership.root):
         send_command("leave", str(membership.root), wait_s=600.0)
     folder = hold(membership.root)
     try:
-        asyncio.run(take_leave())
+        answer = asyncio.run(take_leave())
         membership.end()
     finally:
         folder.release()
+    return answer is not None

@@ -19,7 +19,7 @@ from geo_diloco.errors import (
 )
 from geo_diloco.groups.membership import KEPT_DAYS, MemberFolder
 from geo_diloco.groups.process import JoinOrder, LearnerOutcome, PeerProcess
-from geo_diloco.node.api.sidecar import standby_settings
+from geo_diloco.node.api.sidecar import STANDBY_PERCENT, standby_settings
 from geo_diloco.node.folder.rundir import is_held
 from geo_diloco.runtime.wire.group import Announcement, StandbyState
 
@@ -174,16 +174,20 @@ class MemberStandby:
 
     def _take_failure(self, failure: GeoDilocoError, *, is_awaited: bool) -> None:
         self._failures += 1
+        has_limit = bool(self._config.max_memory or self._config.max_disk)
+        may_be_limit = has_limit and isinstance(failure, ResourceError | DiskShortageError)
+        share = f" (the standby gets {STANDBY_PERCENT}% of each limit)" if may_be_limit else ""
+        stopped = f"the standby has stopped: {failure}{share}"
         if self._failures < ATTEMPTS:
-            self._say(f"the standby has stopped: {failure}; trying again")
+            self._say(f"{stopped}; trying again")
             return
         self._retry_s = min(RETRY_MAX_S, max(RETRY_S, 2 * self._retry_s))
         self._retry_at = time.monotonic() + self._retry_s
         cause, remedy = next(_OBSTACLES[each] for each in type(failure).__mro__ if each in _OBSTACLES)
         sequel = "it keeps trying" if is_awaited else "it tries again when its `join` is restarted"
-        self._obstacle = f"could not stand by: {cause} ({failure.code}); {remedy}; {sequel}"
+        self._obstacle = f"could not stand by: {cause} ({failure.code}); its user must {remedy}; {sequel}"
         if is_awaited:
             remark = f"the run's work stays here for its owner; trying again in {self._retry_s:.0f} s"
         else:
             remark = "this machine can't take over this run until you join again"
-        self._say(f"the standby has stopped: {failure}; {remark}")
+        self._say(f"{stopped}; {remark}")

@@ -9,7 +9,6 @@ from geo_diloco.runtime.wire.samples import SamplesInfo, Witnesses
 from geo_diloco.runtime.wire.status import RunStatus
 
 OWNER = "the owner's machine"
-_FIRST = "the model before training"
 
 
 def witness_text(status: RunStatus, samples: SamplesInfo) -> str:
@@ -20,15 +19,14 @@ def witness_text(status: RunStatus, samples: SamplesInfo) -> str:
         return ""
     sentences = [f"Measured by {_names(final)}."]
     if first and _names(first) != _names(final):
-        sentences.append(f"{_FIRST.capitalize()} was measured by {_names(first)}.")
+        sentences.append(f"The model before training was measured by {_names(first)}.")
     if any(len(set(each)) > 1 for each in (*final.values(), *first.values())):
         sentences.append("Where they differ, the median counts, or the worse of two.")
     unchecked: dict[str, list[str]] = {}
-    for part, machines in final.items():
-        if name := _sole_witness(machines):
-            unchecked.setdefault(name, []).append(f"the final {part}")
-    for name in dict.fromkeys(filter(None, map(_sole_witness, first.values()))):
-        unchecked.setdefault(name, []).append(f"figures of {_FIRST}")
+    for moment, witnesses in (("final", final), ("initial", first)):
+        for part, machines in witnesses.items():
+            if name := _sole_witness(machines):
+                unchecked.setdefault(name, []).append(f"the {moment} {part}")
     for name, parts in unchecked.items():
         sentences.append(f"Nobody could check {_listed(parts)}, which {name} alone decided.")
     if samples.after is not None and "answers" not in final:

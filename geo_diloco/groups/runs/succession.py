@@ -148,6 +148,7 @@ class Succession:
     def reclaim_if_lost(self, *, has_syncer: bool) -> None:
         """Make this machine the only elector, once the members that could serve have been gone for long enough."""
         crew = self._crew
+        self._founder._explain_elections(explains=not crew.has_result)  # a finished run needs none
         is_starting = any(seen.stands_by(crew.run) and not seen.standby_obstacle for _, seen in crew.trusted())
         is_served = has_syncer or is_starting
         if self._has_just_returned() or is_served or not crew.is_shared:
@@ -187,7 +188,7 @@ class Succession:
         awaited = "the finished model" if crew.has_result else "the run's newest work"
         ids = [key[:SHORT_ID] for key in holders]
         command = command_line(["geo-diloco", "group", "trust", self._group, *ids, "--revoke"])
-        return f"waiting{limit} for {awaited}, but {facts}. To go on without it, run `{command}`"
+        return f"waiting{limit} for {awaited}, but {facts}. To give it up and go on, run `{command}`"
 
     # ---- the end
 

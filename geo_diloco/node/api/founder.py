@@ -204,6 +204,10 @@ class Founder(ListeningPeer):
             self.close()
             raise
 
+    def _explain_elections(self, *, explains: bool) -> None:
+        """Say whether the log is to explain why no syncer is elected, or leaves that to the caller."""
+        self._ctx.log.explained_topics = () if explains else ("election",)
+
     @property
     def invite(self) -> str:
         """The invite that other peers pass to `join`."""

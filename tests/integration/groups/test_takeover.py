@@ -80,6 +80,8 @@ def test_a_finished_model_waits_until_its_holder_can_serve_it(tmp_path):
         run.repeat()
         run.wait_said(run.owner, f"waiting for the finished model, but {holder} could not stand by")
         assert "--max-memory" in run.log(run.owner)
+        assert "an election needs 1 more" not in run.log(run.owner)
+        assert "the standby gets 40% of each limit" in run.log(holder)
         assert run.stop(run.owner, signal.SIGINT) == 130
         run.fail_to_remove(holder)
         assert run.members()[holder]["holds_model"]

@@ -94,7 +94,7 @@ def valid_roles(founder):
 
 def test_an_id_is_not_diverted_by_a_member_with_that_name(lab):
     lab.check_in(EVE, ADA[:8])
-    with pytest.raises(ConfigError, match="no members"):
+    with pytest.raises(ConfigError, match="counts only as an id"):
         command("group", "trust", "lab", ADA[:8])
     lab.check_in(ADA, "ada")
     said = command("group", "trust", "lab", ADA[:8])
@@ -281,7 +281,7 @@ def test_a_member_is_asked_before_it_leaves_with_a_model(lab):
     with pytest.raises(ConfigError, match="leaving lab would lose the finished model"):
         command("group", "leave")
     assert joined.exists()
-    command("group", "leave", "--yes")
+    assert "Its owner is away" in command("group", "leave", "--yes")
     assert not joined.exists()
 
 

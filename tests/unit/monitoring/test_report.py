@@ -123,7 +123,7 @@ def witnessed(first, final, **changes):
                 "The model before training was measured by peer 01234567.",
                 MEDIAN,
                 "Nobody could check the final score, which member bob alone decided.",
-                "Nobody could check figures of the model before training, which peer 01234567 alone decided.",
+                f"Nobody could check {ALL_PARTS.replace('final', 'initial')}, which peer 01234567 alone decided.",
             ],
         ),
         (finished_status([2.0, 1.0]), []),
