@@ -114,11 +114,11 @@ class GroupRecord(BaseModel):
     @model_validator(mode="before")
     @classmethod
     def _read_standby_addresses(cls, stored: Any) -> Any:
-        """0.13.0 stored one address for each member, in the newest run. Any trusted one may hold the earlier runs."""
-        with suppress(AttributeError, KeyError, TypeError, ValueError):  # the validation reports what is wrong
-            *earlier, newest = stored["awaited"]
+        """0.13.0 erased its addresses with each new run, so any trusted member may hold any awaited run."""
+        with suppress(AttributeError, LookupError, TypeError):  # the validation reports what is wrong
+            newest = stored["awaited"][-1]
             for member in (each for each in stored["members"].values() if "copies" not in each):
-                member["copies"] = {run: {} for run in earlier if member.get("is_trusted")}
+                member["copies"] = {run: {} for run in stored["awaited"] if member.get("is_trusted")}
                 if address := member.get("standby_address"):
                     member["copies"][newest] = {"address": address}
         return stored

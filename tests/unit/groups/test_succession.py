@@ -80,7 +80,7 @@ def test_the_holders_in_a_record_of_0_13_0_are_known():
     }
     stored = {"secret": "s", "address": {}, "members": members, "awaited": [RUN, "2" * 40]}
     record = GroupRecord.model_validate_json(json.dumps(stored))
-    assert [list(record.holders(run)) for run in record.awaited] == [["a", "b"], ["a"]]
+    assert [list(record.holders(run)) for run in record.awaited] == [["a", "b"], ["a", "b"]]
     assert [record.standby_addresses(run) for run in record.awaited] == [[], ["192.0.2.1:1"]]
     assert GroupRecord.model_validate_json(record.model_dump_json()) == record
 
