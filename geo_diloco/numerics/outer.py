@@ -13,6 +13,8 @@ The last line recovers mu*b + G exactly when encoding is exact. Its constants ar
 to float32. Every operation is a separate pass with a single rounding, without fused multiply-add or `alpha=`. The
 passes run chunk by chunk in cache-sized buffers, so a large fragment needs no large temporary.
 
+`OUTER_OPTIMIZER` names the class that computes u, and is the one place to change for another optimizer.
+
 The last `num_buffers` elements of an update are the new values of the fragment's buffers. Their momentum stays zero.
 """
 
@@ -33,7 +35,7 @@ from torch import Tensor
 from geo_diloco.errors import LayoutError, LocalProtocolError
 from geo_diloco.manifest import Digest
 from geo_diloco.numerics.buffers import zero_vector
-from geo_diloco.numerics.fragments import FragmentDigest
+from geo_diloco.numerics.fragments import FragmentDigest, Layout
 
 _CHUNK_ELEMENTS: Final = 65_536
 """Elements that one NumPy call processes, chosen to fit the CPU cache.
@@ -92,6 +94,25 @@ def outer_update(
             u *= np.float32(eta)
             np.add(u, _view(residual, chunk), out=_view(update, chunk))
     return update
+
+
+class Nesterov:
+    """Computes a server's updates. A subclass may keep state of its own, which no other peer receives.
+
+    Compiled kernels replace `update_` for large int4 fragments, but only for this class itself.
+    """
+
+    def __init__(self, layout: Layout) -> None:
+        self.layout = layout
+
+    def update_(
+        self, fragment: int, gradient: Tensor, momentum: Tensor, residual: Tensor | None, *, eta: float, mu: float
+    ) -> None:
+        """Replace the merged `gradient` by the update to subtract from Theta, which must include the `residual`."""
+        outer_update(gradient, momentum, residual, eta=eta, mu=mu, out=gradient)
+
+
+OUTER_OPTIMIZER: type[Nesterov] = Nesterov
 
 
 def residual_after(update: Tensor, update_hat: Tensor, *, out: Tensor | None = None) -> Tensor:

@@ -28,7 +28,7 @@ from torch import Tensor
 from geo_diloco.errors import BlobError, DigestMismatch, FrameError, LocalProtocolError, NonFiniteFrame
 from geo_diloco.manifest import CORE_REVISION, CodecSpec, Digest, FragmentId, LateForm, PeerId, RunManifest, Version
 from geo_diloco.manifest.codecs import SPARSE_BLOCK
-from geo_diloco.numerics import fused
+from geo_diloco.numerics import fused, outer
 from geo_diloco.numerics.buffers import zero_vector
 from geo_diloco.numerics.codecs import frame as codec
 from geo_diloco.numerics.codecs.fragment import (
@@ -42,7 +42,7 @@ from geo_diloco.numerics.fragments import Layout, bytes_from_vector, fragment_di
 from geo_diloco.numerics.gate import check_contribution, cosine_from_products, cosine_with_frame, length_max
 from geo_diloco.numerics.merge import StreamingMerge, outer_gradient, quick_norm
 from geo_diloco.numerics.model_buffers import BufferMerge, check_buffers
-from geo_diloco.numerics.outer import UpdatePreview, apply_update, outer_update, preview_update, residual_after
+from geo_diloco.numerics.outer import UpdatePreview, apply_update, preview_update, residual_after
 from geo_diloco.numerics.sketch import RecentDirections, Sketch, sketch_cosine
 from geo_diloco.protocol.chain.plausibility import PREFIX_LENGTH
 from geo_diloco.protocol.effects import ApplyUpdate, Audit, CheckContribution, Merge, MergeInput
@@ -167,6 +167,7 @@ class OuterState:
 
         Loading, `apply` and `merge` may then raise DiskError, and change nothing in that case.
         """
+        self._optimizer = outer.OUTER_OPTIMIZER(layout)
         self._updates_kept = updates_kept
         self._digest = layout.digest
         self._fragments: dict[FragmentId, _Fragment] = {}
@@ -474,7 +475,8 @@ class OuterState:
         merged = merging.result(portion=order.portion)
         new_buffers.copy_(buffers.result(layout.split(fragment, state.theta_N)[1], portion=order.portion))
         try:
-            if order.codec.name == "int4" and len(gradient_N) >= fused.ELEMENTS_MIN:
+            has_kernel = order.codec.name == "int4" and type(self._optimizer) is outer.Nesterov
+            if has_kernel and len(gradient_N) >= fused.ELEMENTS_MIN:
                 step = self._fused_step(order, update_N, scratch_N)
             else:
                 step = self._step(order, update_N, scratch_N, revision)
@@ -508,7 +510,9 @@ class OuterState:
         state, momentum_N = self._fragment(fragment), self.momentum(fragment)
         gradient_N, buffers = self.layout.split(fragment, update_N)
         residual_N = None if state.residual_N is None else self._parameters(fragment, state.residual_N)
-        outer_update(gradient_N, self._parameters(fragment, momentum_N), residual_N, eta=eta, mu=mu, out=gradient_N)
+        self._optimizer.update_(
+            fragment, gradient_N, self._parameters(fragment, momentum_N), residual_N, eta=eta, mu=mu
+        )
         frame = encode_fragment(update_N, order.codec, self.layout, fragment, revision=revision)
         update_hat_N = self._decode(frame, fragment, out=scratch_N)
         preview = preview_update(state.theta_N, momentum_N, update_hat_N, eta=eta, mu=mu, num_buffers=len(buffers))

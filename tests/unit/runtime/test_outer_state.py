@@ -15,6 +15,7 @@ from geo_diloco.numerics import fused
 from geo_diloco.numerics.codecs import frame as codec
 from geo_diloco.numerics.fragments import Layout, TensorSpec, fragment_digest
 from geo_diloco.numerics.gate import cosine, cosine_with_frame
+from geo_diloco.numerics.outer import Nesterov
 from geo_diloco.protocol.effects import ApplyUpdate, CheckContribution, Merge, MergeInput
 from geo_diloco.protocol.messages import BlobRef, ContributionId
 from geo_diloco.runtime.outer_state import MergeError, MergeOutcome, OuterState
@@ -81,6 +82,27 @@ def test_a_follower_reaches_the_same_bits_from_the_frame_alone() -> None:
             each.apply(update_of(outcome, version), outcome.frame)
     assert torch.equal(syncer.theta(P0), follower.theta(P0)) and torch.equal(syncer.theta(P0), learner.theta(P0))
     assert torch.equal(syncer.momentum(P0), follower.momentum(P0))
+
+
+class SignDescent(Nesterov):
+    def update_(self, fragment, gradient, momentum, residual, *, eta, mu):
+        gradient.sign_().mul_(eta)
+        if residual is not None:
+            gradient.add_(residual)
+
+
+@pytest.mark.parametrize("elements_min", [1, N + 1], ids=["compiled", "plain"])
+def test_another_outer_optimizer_takes_one_assignment_and_followers_need_not_know_it(elements_min, monkeypatch):
+    monkeypatch.setattr(fused, "ELEMENTS_MIN", elements_min)
+    follower = state(with_residual=False)
+    monkeypatch.setattr("geo_diloco.numerics.outer.OUTER_OPTIMIZER", SignDescent)
+    syncer = state()
+    before = syncer.theta(P0).clone()
+    outcome = syncer.merge(some_blobs().order(), some_blobs().read, MANIFEST)
+    syncer.commit(P0, Version(1))
+    follower.apply(update_of(outcome), outcome.frame)
+    assert torch.equal(syncer.theta(P0), follower.theta(P0))
+    assert (syncer.theta(P0) - before).abs().tolist() == pytest.approx([0.7] * N, rel=0.01)
 
 
 def test_a_collector_keeps_its_residual_and_the_syncer_verifies_its_updates() -> None:
