@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from geo_diloco.training.gguf.converter import GgufConverter
 
 _NOT_FLAGS = (
-    *("model", "data", "device", "lora", "private", "from_run"),
+    *("model", "data", "device", "lora", "private", "from_run", "gpus", "tokens"),
     *("factory", "own_data", "script", "maximize", "minimize", "labels"),  # members run no script and lend no files
 )
 _REQUEST_FLAGS = [name for name in options.REQUEST_OPTIONS if name not in _NOT_FLAGS]
@@ -171,7 +171,7 @@ def _plan(request: RunRequest, run: ServedRun, command_of: CommandOf, *, has_gro
     _, plan = advised(request, command_of)
     assert plan.recipe is not None
     say(wrapped("\n".join([*finetune_lines(plan.recipe, has_group=has_group), ""])))
-    return plan.manifest()
+    return plan.as_written()
 
 
 def _check_sources(sources: list[str]) -> None:

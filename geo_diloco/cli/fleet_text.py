@@ -7,22 +7,24 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from geo_diloco.common.observability import size_text
+from geo_diloco.config.quantities import tokens_text
 from geo_diloco.monitoring.outlook import duration_text
 from geo_diloco.training.evaluation.cost import SLOW_S, evaluation_seconds
 from geo_diloco.training.learner.schedule import STEPS_MIN
+from geo_diloco.training.models.builder import run_layout
 from geo_diloco.training.planning.capacity import (
     ALONE_SECONDS_MAX,
-    LOAD_MAX,
     MEASURED_LEARNERS_MAX,
     SERVER_CORES,
+    STUDIED_INTERVAL_MAX,
     ServerPlan,
 )
-from geo_diloco.training.planning.recipe import STUDIED_INTERVAL_MAX, Recipe
+from geo_diloco.training.planning.recipe import Recipe
 from geo_diloco.tuning.fitting import with_schedule
 from geo_diloco.tuning.links import FleetLinks
 from geo_diloco.tuning.quality import FACTOR_MAX, shape_of
-from geo_diloco.tuning.schedule import best_schedule, closing_s
-from geo_diloco.tuning.sharing import MERGES_ENOUGH, STEPS_ENOUGH, is_short
+from geo_diloco.tuning.schedule import LOAD_MAX, best_schedule, closing_s
+from geo_diloco.tuning.sharing import MERGES_ENOUGH, STEPS_ENOUGH
 
 _ADD_SERVER = (
     "To add a server, copy invite.txt from the founder's folder to another machine, and run there:\n"
@@ -30,6 +32,7 @@ _ADD_SERVER = (
 )
 HOME_UP_MBIT = 20
 HOME_DOWN_MBIT = 100
+SITE_MBIT = 1000
 """The links that estimates assume unless flags describe them."""
 _FLEET_SIZES = (1, 2, 4, 8)
 _HOUR_S = 3600
@@ -38,14 +41,16 @@ _STEP_FACTOR_MAX = 64
 """Steps that are longer by more than this factor are not suggested."""
 
 
-def assumed_links(server_mbit: float | None, uplink_mbit: float | None) -> FleetLinks:
-    """Return the links of one learner and of a founder with a relay."""
+def assumed_links(server_mbit: float | None, uplink_mbit: float | None, *, is_site: bool = False) -> FleetLinks:
+    """Return the links of one learner and of a founder with a relay, at home or in a datacentre."""
+    up = SITE_MBIT if is_site else HOME_UP_MBIT
+    down = SITE_MBIT if is_site else HOME_DOWN_MBIT
     return FleetLinks(
         learners=1,
-        learner_up=(uplink_mbit or HOME_UP_MBIT) * 1e6 / 8,
-        learner_down=max(uplink_mbit or 0, HOME_DOWN_MBIT) * 1e6 / 8,
-        server_up=(server_mbit or HOME_UP_MBIT) * 1e6 / 8,
-        server_down=(server_mbit or HOME_DOWN_MBIT) * 1e6 / 8,
+        learner_up=(uplink_mbit or up) * 1e6 / 8,
+        learner_down=max(uplink_mbit or 0, down) * 1e6 / 8,
+        server_up=(server_mbit or up) * 1e6 / 8,
+        server_down=(server_mbit or down) * 1e6 / 8,
         has_cache=True,
     )
 
@@ -56,36 +61,62 @@ class _Estimate(NamedTuple):
     """How often each weight is merged within the manifest's budget, before the closing rounds."""
     relayed_bytes: float
     token_factor: float
-    """The multiple of one machine's tokens that these learners need for its quality. Only a fine-tune has one."""
+    """The multiple of one machine's tokens that these learners need for its quality."""
+    interval_steps: int
+    up_mbit: float
+    down_mbit: float
+    """The traffic of one learner."""
 
 
 def _estimate(recipe: Recipe, step_seconds: float, links: FleetLinks) -> _Estimate:
     rules = recipe.adaptive_manifest().rules()
     job, plan = recipe.job(links.learners, step_seconds)
+    server = ServerPlan(recipe=recipe, layout=run_layout(recipe.manifest), step_seconds=step_seconds)
+    job = replace(job, merge_s=server.with_learners(links.learners).merge_seconds())
     schedule = best_schedule(job, links)
     shape = shape_of(rules, with_schedule(plan, schedule, rules), [1.0] * links.learners, plan.step_samples)
-    factor = shape.token_factor if recipe.is_fine_tune else 1.0
-    steps = shape.steps / shape.widening * (1.0 if recipe.has_own_budget else min(FACTOR_MAX, factor))
-    merges = shape.steps / shape.widening / schedule.interval_steps
+    steps = shape.steps / shape.widening * (1.0 if recipe.has_own_budget else min(FACTOR_MAX, shape.token_factor))
     sweeps = max(1.0, steps / schedule.interval_steps)
-    relayed_bytes = links.learners * sweeps * sum(map(job.num_bytes, job.codecs(schedule)))
-    return _Estimate(steps * job.step_s + closing_s(job, links, schedule), merges, relayed_bytes, factor)
+    sweep_s = schedule.interval_steps * job.step_s
+    up_bytes, down_bytes = map(job.num_bytes, job.codecs(schedule))
+    return _Estimate(
+        seconds=steps * job.step_s + closing_s(job, links, schedule),
+        merges=shape.steps / shape.widening / schedule.interval_steps,
+        relayed_bytes=links.learners * sweeps * (up_bytes + down_bytes),
+        token_factor=shape.token_factor,
+        interval_steps=schedule.interval_steps,
+        up_mbit=8 * up_bytes / sweep_s / 1e6,
+        down_mbit=8 * down_bytes / sweep_s / 1e6,
+    )
 
 
-def time_lines(recipe: Recipe, step_seconds: float | None, links: FleetLinks) -> list[str]:
-    """Say how long the run takes with few and with several learners, and how many are worth their set-up."""
+def time_lines(
+    recipe: Recipe, step_seconds: float | None, links: FleetLinks, *, counts_tokens: bool = False
+) -> list[str]:
+    """Say how long the run takes with few and with several learners, and how many are worth their set-up.
+
+    `counts_tokens` says that the owner has set the budget in tokens.
+    """
     seconds = step_seconds or recipe.guess_step_seconds()
-    estimates = {count: _estimate(recipe, seconds, replace(links, learners=count)) for count in _FLEET_SIZES}
-    times = (f"{duration_text(each.seconds)} with {count}" for count, each in estimates.items())
+    most = _FLEET_SIZES[-1]
+    expected = recipe.learners if recipe.learners > 1 else most
+    counts = sorted({*_FLEET_SIZES, expected})
+    estimates = {count: _estimate(recipe, seconds, replace(links, learners=count)) for count in counts}
+    times = (f"{duration_text(each.seconds)} with {count:,}" for count, each in estimates.items())
     origin = "" if step_seconds else "a guessed "
     lines = [f"time at best: {', '.join(times)} learners, at {origin}{seconds:g} s per step."]
     if recipe.guess_seconds(1, seconds) < ALONE_SECONDS_MAX:
         lines.append("One machine would do: this run is over about as soon as others have joined it.")
-    most = _FLEET_SIZES[-1]
-    expected = recipe.learners if recipe.learners > 1 else most
-    factor = _estimate(recipe, seconds, replace(links, learners=expected)).token_factor
-    if recipe.has_own_budget:
-        lines += shortfall_lines(f"{expected:,} learners", recipe.manifest.stop.tokens / recipe.corpus_tokens, factor)
+    factor = estimates[expected].token_factor
+    if not recipe.is_fine_tune:
+        worth = expected * estimates[1].token_factor / factor
+        lines.append(f"worth: {expected:,} learners reach a given loss about {worth:.1f} times as soon as one.")
+    fleet = f"{expected:,} learners"
+    budget = recipe.manifest.stop.tokens
+    if counts_tokens:
+        lines += _shortfall_lines(fleet, factor, f"--tokens {tokens_text(budget * factor)}")
+    elif recipe.has_own_budget:
+        lines += shortfall_lines(fleet, budget / recipe.corpus_tokens, factor)
     elif factor > FACTOR_MAX:
         lines.append(f"The run is too short for {expected:,} learners on such links, so some of them would rest.")
     relayed = round(estimates[most].merges)
@@ -98,13 +129,17 @@ def time_lines(recipe: Recipe, step_seconds: float | None, links: FleetLinks) ->
     return lines
 
 
-def shortfall_lines(fleet: str, epochs: float, factor: float) -> list[str]:
+def shortfall_lines(fleet: str, epochs: float, factor: float, flag: str = "--epochs") -> list[str]:
     """Say what a budget that the owner has set is likely to cost a fleet that needs `factor` times the tokens."""
+    return _shortfall_lines(fleet, factor, f"{flag} {float(f'{epochs * factor:.3g}'):g}")
+
+
+def _shortfall_lines(fleet: str, factor: float, remedy: str) -> list[str]:
     if factor < _SHORTFALL_MIN:
         return []
     return [
-        f"note: {fleet} are likely to learn only as much from {epochs:.2g} epochs as one machine does from "
-        f"{epochs / factor:.2g}. `--epochs {round(epochs * factor, 2):.2g}` makes up for that."
+        f"note: {fleet} are likely to learn only as much from this budget as one machine does from {1 / factor:.0%} "
+        f"of it. `{remedy}` makes up for that."
     ]
 
 
@@ -140,17 +175,19 @@ def _total_text(recipe: Recipe, seconds: float, links: FleetLinks, learners: int
 
 
 def _rate_lines(recipe: Recipe, seconds: float, links: FleetLinks, learners: int) -> list[str]:
-    manifest = recipe.manifest
-    up = recipe.mbit(manifest.codec_up, seconds)
-    down = recipe.mbit(manifest.codec_down, seconds)
-    gigabytes = (up + down) / 8000 * _HOUR_S
-    rates = f"links: each learner sends {_rate(up)} to the founder, and receives {_rate(down)}."
-    alone = f"relay: if the run uses one, it sends about {gigabytes:,.2f} GB an hour for one learner"
-    if not (recipe.is_fine_tune and is_short(manifest.rules(), learners)):
-        return [rates, f"{alone}, and {learners * gigabytes:,.1f} GB for {learners:,}."]
-    total = _total_text(recipe, seconds, links, learners)
-    fleet = f"{learners:,} learners merge more often, and it sends them about {total} in the whole run."
-    return [rates, f"{alone}.", fleet]
+    fleet = _estimate(recipe, seconds, replace(links, learners=learners))
+    up = fleet.up_mbit
+    down = fleet.down_mbit
+    relayed = learners * (up + down)
+    hourly = size_text(round(relayed * 1e6 / 8 * _HOUR_S))
+    return [
+        f"links: {learners:,} learners merge every {_count(fleet.interval_steps, 'step')}. Each sends {_rate(up)} and "
+        f"receives {_rate(down)}.",
+        f"  The syncer's site receives {_rate(learners * up)}, and sends {_rate(learners * down)} without a relay.",
+        f"relay: if the run uses one, it sends {_rate(relayed)}: about {hourly} an hour, and "
+        f"{size_text(round(fleet.relayed_bytes))} in the whole run.",
+        "  On slower links, or under the relay's limit (`bootstrap --max-up`), the run merges less often.",
+    ]
 
 
 def fleet_lines(plan: ServerPlan, start: ServerPlan) -> list[str]:
@@ -164,8 +201,8 @@ def fleet_lines(plan: ServerPlan, start: ServerPlan) -> list[str]:
     else:
         lines = [f"warning: a fleet of {learners} does not fit on {servers}, the most that can share this run's merge."]
     lines += [
-        f"A server receives {_rate(load.ingress_mbit)}, sends {_rate(load.egress_mbit)} and uses {load.processor:,.0%} "
-        "of its processor.",
+        f"With a merge every {_count(plan.recipe.manifest.sync.interval_steps, 'step')}, a server receives "
+        f"{_rate(load.ingress_mbit)}, sends {_rate(load.egress_mbit)} and uses {load.processor:,.0%} of its processor.",
         f"bottleneck: {resource}, at {share:,.0%} of its capacity; init plans for at most {LOAD_MAX:.0%}.",
     ]
     if math.isinf(plan.link_mbit):
@@ -181,7 +218,7 @@ def fleet_lines(plan: ServerPlan, start: ServerPlan) -> list[str]:
     interval = plan.recipe.longest_interval(STUDIED_INTERVAL_MAX)
     if interval < STUDIED_INTERVAL_MAX and (plan.servers > 1 or not plan.fits()):
         lines.append(
-            f"The token budget limits the interval to {_count(interval, 'step')}; more --epochs raise that limit."
+            f"The token budget limits the interval to {_count(interval, 'step')}; a longer run raises that limit."
         )
     return [*lines, _ADD_SERVER, *_budget_lines(plan)]
 
@@ -215,12 +252,12 @@ def _remedy_lines(plan: ServerPlan) -> list[str]:
 def _budget_lines(plan: ServerPlan) -> list[str]:
     steps, joining = plan.recipe.steps_per_learner, plan.joining_seconds()
     seconds = steps * plan.step_seconds
-    if plan.recipe.is_fine_tune:
-        parts = plan.recipe.manifest.rules().tokens_per_step // plan.recipe.smallest_step
-        steps *= min(plan.recipe.learners, parts) if steps < STEPS_ENOUGH else 1
+    if steps < STEPS_ENOUGH:
+        parts = plan.recipe.step_tokens // plan.recipe.smallest_step
+        steps = min(STEPS_ENOUGH, steps * min(plan.recipe.learners, parts))
     lines = [f"budget: each learner takes about {_count(steps, 'step')}, in {duration_text(seconds)}."]
     if steps < STEPS_MIN // 2:
-        lines.append("warning: that is too few steps to train well. Use fewer learners, more data or more --epochs.")
+        lines.append("warning: that is too few steps to train well. Use fewer learners, more data or a longer run.")
     if joining > seconds / 2:
         lines.append(
             f"warning: sending the model to all learners takes at least {duration_text(joining)}, so many will miss "

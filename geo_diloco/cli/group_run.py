@@ -84,7 +84,7 @@ def serve_to_group(source: Path, group: str, settings: PeerConfig, *, detach: bo
     manifest = _checked_manifest(source)
     pending = PendingRun.of_start(source, group, settings.run_dir)
     raise_on_signals()
-    view = RunView()
+    view = RunView("init --epochs")
     resume = f"geo-diloco start {quote(str(source))}" if is_extension else ""
     with serving(pending, choices, view, resume) as run:
         earlier = pending.folder()

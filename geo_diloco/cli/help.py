@@ -40,8 +40,9 @@ SECTIONS = {
     "init": {
         "Other beginnings": "--from --factory --own-data",
         "Your own trainer": "--script --maximize --minimize --labels",
-        "Training": "--epochs --learning-rate --sequence-length --test-data",
+        "Training": "--epochs --tokens --learning-rate --sequence-length --test-data",
         **_DATA_AND_FLEET,
+        "Fleet and links": f"{_DATA_AND_FLEET['Fleet and links']} --gpus",
     },
     "evaluate": {
         "Describe the rows, as for `finetune`": _DATA_AND_FLEET["Describe the rows"].replace(" --text", ""),

@@ -40,7 +40,7 @@ def init(
         is_private = asked.private or _is_private_run(asked.from_run)
         request = replace(request, model=str(_model_of_run(asked.from_run, path)), from_run=None, private=is_private)
     if request.needs_recipe and request.device is None:
-        request = replace(request, device="cuda" if _ask_for_gpus() else "cpu")
+        request = replace(request, device="cuda" if request.gpus or _ask_for_gpus() else "cpu")
 
     def command_of(other: RunRequest, is_repeated: bool) -> str:
         other = replace(other, model=asked.model, from_run=asked.from_run, private=asked.private, device=asked.device)

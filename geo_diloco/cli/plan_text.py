@@ -19,6 +19,7 @@ from geo_diloco.tools.planning.request import RunRequest
 from geo_diloco.training.models.builder import build_skeleton, run_layout
 from geo_diloco.training.models.hub import is_public
 from geo_diloco.training.models.lora import lora_config_text
+from geo_diloco.training.models.pretrained import context_length
 from geo_diloco.training.planning.manifest_text import epochs_text
 from geo_diloco.training.planning.recipe import Recipe
 from geo_diloco.tuning.quality import FACTOR_MAX
@@ -26,17 +27,18 @@ from geo_diloco.tuning.quality import FACTOR_MAX
 
 def init_lines(request: RunRequest, plan: RunPlan) -> list[str]:
     """Say what was chosen, and what each role needs."""
-    if plan.script_manifest is not None:
-        return _script_lines(plan.script_manifest, plan.parameters)
+    if request.script:
+        return _script_lines(plan.manifest, plan.parameters)
     if plan.recipe is None:
         return _factory_lines(plan)
     recipe = plan.recipe
-    links = fleet_text.assumed_links(mbit_of(request, "syncer_link"), mbit_of(request, "uplink"))
+    rates = mbit_of(request, "syncer_link"), mbit_of(request, "uplink")
+    links = fleet_text.assumed_links(*rates, is_site=bool(request.gpus))
     return [
         *_data_lines(recipe, example_characters=400),
         *_summary_lines(recipe, private=request.private),
         *fleet_text.evaluation_lines(recipe),
-        *fleet_text.time_lines(recipe, request.step_seconds, links),
+        *fleet_text.time_lines(recipe, request.step_seconds, links, counts_tokens=request.tokens is not None),
         *fleet_text.traffic_lines(recipe, request.step_seconds, links),
         *_server_lines(request, recipe, plan),
     ]
@@ -50,7 +52,7 @@ def finetune_lines(recipe: Recipe, *, has_group: bool) -> list[str]:
         f"plan: train {trained} {recipe.parameters:,} parameters for {_epochs_text(recipe)}, at a rate of "
         f"{manifest.inner.learning_rate:g}, on {'GPUs' if recipe.on_gpu else 'CPUs'}",
     ]
-    if has_group and _may_lengthen(recipe):
+    if has_group and not recipe.has_own_budget:
         lines.append(f"  to reach the same quality, a group trains up to {FACTOR_MAX:g} times as many, at a lower rate")
     return lines
 
@@ -64,14 +66,10 @@ def _epochs_text(recipe: Recipe) -> str:
     return epochs_text(recipe.manifest.stop.tokens / recipe.corpus_tokens)
 
 
-def _may_lengthen(recipe: Recipe) -> bool:
-    return recipe.is_fine_tune and not recipe.has_own_budget
-
-
 def _summary_lines(recipe: Recipe, *, private: bool) -> list[str]:
     manifest = recipe.manifest
     budget = f"the run stops after {manifest.stop.tokens:,} tokens"
-    if _may_lengthen(recipe):
+    if not recipe.has_own_budget:
         budget += f" (a fleet trains up to {FACTOR_MAX:g} times as many)"
     step = f"{manifest.data.batch_size} x {manifest.data.sequence_length} tokens"
     lines = [
@@ -84,7 +82,16 @@ def _summary_lines(recipe: Recipe, *, private: bool) -> list[str]:
         others = "anyone with an invite" if private else "anyone who reaches the run (see --private)"
         lines.append(f"  with serve = true, {others} can download it; without, learners need --data-dir")
     devices = "GPUs" if recipe.on_gpu else "CPUs (--device cuda sizes it for GPUs)"
-    return [*lines, f"step: {step}, for learners on {devices}", *_needs_lines(recipe)]
+    where = f"on each of a learner's {recipe.gpus} GPU(s)" if recipe.gpus else f"for learners on {devices}"
+    return [*lines, f"step: {step}, {where}", *_context_lines(recipe), *_needs_lines(recipe)]
+
+
+def _context_lines(recipe: Recipe) -> list[str]:
+    length = recipe.manifest.data.sequence_length
+    allowed = context_length(recipe.manifest.model) or 0
+    if recipe.is_fine_tune or not recipe.on_gpu or length >= allowed:
+        return []
+    return [f"  the model learns a context of {length:,} tokens; --sequence-length raises that, up to {allowed:,}"]
 
 
 def _is_served(manifest: RunManifest) -> bool:
@@ -113,7 +120,7 @@ def _needs_lines(recipe: Recipe) -> list[str]:
         f"learner {size_text(learner_memory)} and {size_text(learner_disk)}, plus the data cache"
     )
     if recipe.on_gpu:
-        return [needs, f"  {_gpu_summary(manifest, layout)}"]
+        return [needs, f"  {_gpu_summary(manifest, layout, recipe.gpus or 1)}"]
     memory = ModelMemory(manifest, layout)
     if not memory.has_large_base or manifest.script is not None:
         return [needs]
@@ -122,11 +129,13 @@ def _needs_lines(recipe: Recipe) -> list[str]:
     return [needs, f"  a learner with less memory streams the base, and then needs {size_text(least)}"]
 
 
-def _gpu_summary(manifest: RunManifest, layout: Layout) -> str:
+def _gpu_summary(manifest: RunManifest, layout: Layout, ranks: int) -> str:
     memory, rows = ModelMemory(manifest, layout), manifest.data.batch_size
-    whole = Workload(rows=rows, micro_batch=rows, is_half=True, on_cpu=False)
+    whole = Workload(rows=rows, micro_batch=rows, is_half=True, on_cpu=False, ranks=ranks, is_sharded=ranks > 1)
     least = replace(whole, micro_batch=1, checkpointing=True)
     most, needed = memory.training_bytes(whole), memory.training_bytes(least)
+    if ranks > 1:
+        return f"with `--parallel fsdp`, each of its GPUs needs {size_text(min(needed, most))}"
     text = f"on its GPU, a learner needs {size_text(min(needed, most))}, and uses up to {size_text(most)}"
     if manifest.model.lora:
         quantized = replace(least, quantized=True)
@@ -137,9 +146,10 @@ def _gpu_summary(manifest: RunManifest, layout: Layout) -> str:
 
 
 def _server_lines(request: RunRequest, recipe: Recipe, plan: RunPlan) -> list[str]:
-    if plan.one_server is None:
+    if plan.one_server is None or not (request.learners or request.syncer_link or request.uplink):
         return []
-    lines = ["", _link_summary(recipe, request, plan.one_server.step_seconds)]
+    is_summarized = request.uplink or not request.gpus
+    lines = ["", _link_summary(recipe, request, plan.one_server.step_seconds)] if is_summarized else [""]
     if plan.servers is not None:
         return [*lines, *fleet_text.fleet_lines(plan.servers, plan.one_server)]
     if request.learners:
@@ -153,7 +163,7 @@ def _link_summary(recipe: Recipe, request: RunRequest, step_seconds: float) -> s
     up, down = (recipe.mbit(codec, step_seconds) for codec in (manifest.codec_up, manifest.codec_down))
     origin = "" if request.step_seconds else " (a guess; set --step-seconds)"
     text = (
-        f"{'uplink' if mbit else 'traffic'}: {manifest.codec_up.name} codec, merged every "
+        f"{'uplink' if mbit else 'traffic'}: {manifest.codec_up.name} codec, at first merged every "
         f"{manifest.sync.interval_steps} steps. With steps of {step_seconds:g} s{origin},\n"
         f"a learner needs {up:,.2f} Mbit/s up and {down:,.2f} down."
     )

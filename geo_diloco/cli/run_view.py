@@ -29,7 +29,9 @@ FORECAST_AFTER_S = 5.0
 class RunView:
     """All text comes from `Text`, which Rich never parses for markup."""
 
-    def __init__(self) -> None:
+    def __init__(self, epochs_flag: str = "--epochs") -> None:
+        """`epochs_flag` is how the user of this command sets the run's length."""
+        self._epochs_flag = epochs_flag
         self._console = Console(file=sys.stderr)
         self._live: Live | None = None
         self._facts: set[str] = set()
@@ -90,7 +92,7 @@ class RunView:
             self._forecast_at = time.monotonic() + FORECAST_AFTER_S
         if time.monotonic() >= self._forecast_at:
             self._forecast_at = math.inf
-            for line in forecast_lines(forecast):
+            for line in forecast_lines(forecast, self._epochs_flag):
                 self.say(line)
 
 
@@ -107,14 +109,14 @@ def screen(progress: RunProgress) -> RenderableType:
     return Group(heading, *heldout, machines, *problem)
 
 
-def forecast_lines(forecast: GroupForecast) -> list[str]:
+def forecast_lines(forecast: GroupForecast, epochs_flag: str = "--epochs") -> list[str]:
     from geo_diloco.cli.fleet_text import shortfall_lines
 
     fleet = f"{forecast.machines} machines"
     alone = f"{duration_text(forecast.alone_seconds)} on {'this one' if forecast.is_alone_here else 'the fastest'}"
     lines = [f"{fleet}: about {duration_text(forecast.seconds)}, instead of {alone}"]
     if forecast.fixed_epochs is not None:
-        lines += shortfall_lines(fleet, forecast.fixed_epochs, forecast.token_factor)
+        lines += shortfall_lines(fleet, forecast.fixed_epochs, forecast.token_factor, epochs_flag)
     return lines
 
 

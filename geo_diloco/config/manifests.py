@@ -16,6 +16,7 @@ import typing
 from collections.abc import Callable, Iterator, Mapping
 from importlib import resources
 from pathlib import Path
+from string import Template
 from typing import Any, Literal
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, create_model
@@ -373,7 +374,13 @@ def changed_manifest(base: RunManifest, changes: Mapping[str, Any], *, source: s
 
 def manifest_template() -> str:
     """Return the text of a commented example manifest, for the demo's byte-level Llama."""
-    return resources.files("geo_diloco.config").joinpath("run_template.toml").read_text(encoding="utf-8")
+    return template_text(RunManifest())
+
+
+def template_text(manifest: RunManifest) -> str:
+    """Return the text of the example manifest, with this one's name and admission."""
+    template = resources.files("geo_diloco.config").joinpath("run_template.toml").read_text(encoding="utf-8")
+    return Template(template).substitute(name=json.dumps(manifest.name), admission=json.dumps(manifest.admission))
 
 
 def _from_values(values: Mapping[str, Any], *, source: str, founded: bool) -> RunManifest:

@@ -605,6 +605,8 @@ class RunManifest:
         Returns:
             The settings without the model and the data source.
         """
+        keeps_quality = self.script is None and self.adaptive is not None and self.adaptive.mu is not None
+        has_random_weights = self.model.from_scratch or not (self.model.pretrained or self.model.factory)
         return RunRules(
             inner=self.inner,
             sync=self.sync,
@@ -621,7 +623,8 @@ class RunManifest:
             codec_up_choices=self.codec_up_choices,
             codec_down=self.codec_down,
             adaptive=self._still_adaptive(),
-            keeps_quality=self.script is None and self.adaptive is not None and self.adaptive.mu is not None,
+            keeps_quality=keeps_quality,
+            is_from_scratch=keeps_quality and has_random_weights,
             script=self.script,
             ends_with_scripts=self.data.own == "script",
         )
@@ -663,7 +666,9 @@ class RunRules:
     adaptive: AdaptiveSpec | None = field(default=None, metadata=OPTIONAL, repr=False)
     """The settings that the syncer plans, with the manifest's values. None if all are fixed."""
     keeps_quality: bool = field(default=False, metadata=OPTIONAL, repr=False)
-    """The manifest describes one machine's fine-tune, whose quality the plan keeps. `adaptive.mu` says so."""
+    """The manifest describes one machine's training, whose quality the plan keeps. `adaptive.mu` says so."""
+    is_from_scratch: bool = field(default=False, metadata=OPTIONAL, repr=False)
+    """That training begins with random weights."""
     script: ScriptSpec | None = field(default=None, metadata=OPTIONAL, repr=False)
     ends_with_scripts: bool = field(default=False, metadata=OPTIONAL, repr=False)
     """The learners' scripts bring the data, so the run is over when they are."""

@@ -49,7 +49,7 @@ class FleetPlan:
     batch_size: int
     """The sequences in one step of each learner that `own_batches` does not list."""
     own_batches: tuple[OwnBatch, ...]
-    """A fine-tune with `step_samples` lists each of these learners twice: in sequences, and then in tokens.
+    """A plan with `step_samples` in tokens lists each of these learners twice: in sequences, and then in tokens.
 
     Releases before 0.13.0 read only the first. A learner whose step is 0 rests.
     """
@@ -64,7 +64,7 @@ class FleetPlan:
     budget: int = field(default=0, metadata=OPTIONAL, repr=False)
     """`stop.tokens` of a script run, or of a run whose budget adapts; 0 keeps the manifest's."""
     step_samples: int = field(default=0, metadata=OPTIONAL, repr=False)
-    """The samples in a step of a script run's median learner, or a fine-tune's `batch_size` in tokens; 0 if unknown."""
+    """The samples in a step of a script run's median learner, or else `batch_size` in tokens; 0 if unknown."""
     is_sparse_up: bool = field(default=False, metadata=OPTIONAL, repr=False)
     is_sparse_down: bool = field(default=False, metadata=OPTIONAL, repr=False)
     """Whether the contributions, and the updates, use `PLANNED_CODEC` instead of the manifest's codec."""
@@ -74,7 +74,7 @@ class FleetPlan:
 
     @property
     def own_tokens(self) -> dict[PeerId, int]:
-        """The steps of the listed learners that train. Requires a fine-tune's plan with `step_samples`."""
+        """The steps of the listed learners that train. Requires a plan with `step_samples` in tokens."""
         return {each.peer: each.batch_size for each in self.own_batches if each.batch_size}
 
     def step_tokens_of(self, peer: PeerId) -> int:
@@ -149,3 +149,11 @@ def planned_step_tokens(rules: RunRules, plan: FleetPlan | None, peer: PeerId) -
     if plan is None or planned_batch_size(rules, plan, peer) is None or not (rules.keeps_quality and plan.step_samples):
         return None
     return max(1, min(rules.tokens_per_step, plan.step_tokens_of(peer)))
+
+
+def planned_weight_decay(rules: RunRules) -> float | None:
+    """Return the weight decay for the rules in force, or None for the manifest's.
+
+    The outer step lengthens the decay along with the rest of a delta, and this undoes that.
+    """
+    return rules.inner.weight_decay * (1 - rules.outer.mu) if rules.is_from_scratch else None

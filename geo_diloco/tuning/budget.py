@@ -1,4 +1,4 @@
-"""Keep a fine-tune's quality: lengthen its budget for the fleet, rest useless learners, and fit the rate.
+"""Keep one machine's quality: lengthen its budget for the fleet, rest useless learners, and fit the rate.
 
 Work that is done keeps the worth that it had. A new fleet therefore rescales only the rest of the budget.
 """
@@ -12,16 +12,20 @@ from math import ceil
 from geo_diloco.manifest import MonoMs, PeerId
 from geo_diloco.protocol.plan import FleetPlan, has_adaptive_budget
 from geo_diloco.protocol.syncer.fleet import FleetView
-from geo_diloco.tuning.fitting import rounded, with_resting
-from geo_diloco.tuning.quality import FACTOR_MAX, FleetShape, rate_factor, shape_of, useful_learners
-from geo_diloco.tuning.sharing import own_budget
+from geo_diloco.tuning.fitting import with_resting
+from geo_diloco.tuning.quality import FACTOR_MAX, FleetShape, rate_factor, shape_of, useful_learners, wide_step_factor
+from geo_diloco.tuning.sharing import own_budget, rounded
 
 CHANGE_MIN = 1.05
-"""The budget and the rate change only by this factor or more."""
+"""The budget changes only by this factor or more."""
+RATE_CHANGE_MIN = 1.15
+"""The same for a rate that follows the step, which varies with the measured speeds."""
 SETTLE_MS = 5_000
 """For how long a change must be wanted once training has begun."""
 REST_SWEEPS = 3
 """A change of who rests must also be wanted for this many sweeps, in which the links are measured again."""
+WARMUP_SHARE_MAX = 0.1
+"""A run from scratch keeps its warm-up while that is at most this share of a learner's steps."""
 SETTLE_SHARE = 0.1
 """A change that was wanted while this share of one machine's budget was trained waits for neither."""
 
@@ -34,6 +38,7 @@ class BudgetKeeper:
         self._factor = fleet.rules.stop.tokens / max(1, own_budget(fleet.rules)) or 1.0
         self._settled_at = settled_at if fleet.num_commits else 0
         self._change = _Wish(sweeps=0)
+        self._rate = _Wish(sweeps=0)
         self._rest = _Wish(sweeps=REST_SWEEPS)
 
     def plan(
@@ -45,23 +50,32 @@ class BudgetKeeper:
         if now < self._settled_at:
             return plan
         working = [speeds[each.peer] for each in fleet.learners if each.is_expected]
-        shape = shape_of(fleet.rules, plan, working, step_tokens)
+        shape = shape_of(fleet.rules, plan, working, step_tokens, fleet.timing)
         is_adaptive = has_adaptive_budget(fleet.rules)
         factor = min(FACTOR_MAX, shape.token_factor) if is_adaptive else 1.0
         if not fleet.has_begun:
-            plan = _with_warmup(plan, fleet, factor / shape.widening)
+            plan = _with_warmup(plan, fleet, shape, factor)
+        if is_adaptive and self._change.is_due(_differs(factor, self._factor), fleet, now):
+            plan = self._with_budget(plan, fleet, factor)
+            plan = replace(plan, learning_rate=self._learning_rate(plan, fleet, shape))
+        if fleet.rules.is_from_scratch:
+            rate = self._learning_rate(plan, fleet, shape)
+            if self._rate.is_due(_differs(rate, plan.learning_rate, RATE_CHANGE_MIN), fleet, now):
+                plan = replace(plan, learning_rate=rate)
         if not is_adaptive:  # an owner who has set the budget wants every learner
             return with_resting(plan, ())
-        differs = max(factor, self._factor) >= CHANGE_MIN * min(factor, self._factor)
-        if self._change.is_due(differs, fleet, now) or (differs and not fleet.has_begun):
-            plan = self._with_budget(plan, fleet, factor)
         resting = _resting(plan, fleet, shape, speeds)
         return with_resting(plan, resting) if self._rest.is_due(resting != plan.resting, fleet, now) else plan
 
+    def _learning_rate(self, plan: FleetPlan, fleet: FleetView, shape: FleetShape) -> float:
+        rules = fleet.rules
+        if rules.adaptive is None or rules.adaptive.learning_rate is None:
+            return plan.learning_rate
+        factor = rate_factor(self._factor) * wide_step_factor(rules, shape.widening)
+        return rounded(rules.adaptive.learning_rate * factor)
+
     def _with_budget(self, plan: FleetPlan, fleet: FleetView, factor: float) -> FleetPlan:
         rules = fleet.rules
-        if rules.adaptive is not None and rules.adaptive.learning_rate is not None:
-            plan = replace(plan, learning_rate=rounded(rules.adaptive.learning_rate * rate_factor(factor)))
         trained = _trained(fleet)
         budget = trained + (rules.stop.tokens - trained) * factor / self._factor
         self._factor = factor
@@ -69,7 +83,10 @@ class BudgetKeeper:
 
 
 class _Wish:
-    """Becomes due once it has been held for `SETTLE_MS` and some sweeps, or for `SETTLE_SHARE`."""
+    """Becomes due once it has been held for `SETTLE_MS` and some sweeps, or for `SETTLE_SHARE`.
+
+    Until training begins, it is due at once.
+    """
 
     def __init__(self, *, sweeps: int) -> None:
         self._sweeps = sweeps
@@ -79,6 +96,8 @@ class _Wish:
         if not is_held:
             self._since = None
             return False
+        if not fleet.has_begun:
+            return True
         began_at, first = self._since = self._since or (now, fleet)
         has_merged = fleet.num_commits - first.num_commits >= self._sweeps * fleet.rules.sync.num_fragments
         has_waited = now - began_at >= SETTLE_MS and has_merged
@@ -88,16 +107,22 @@ class _Wish:
         return has_waited or has_trained
 
 
+def _differs(first: float, second: float, factor: float = CHANGE_MIN) -> bool:
+    return max(first, second) >= factor * min(first, second)
+
+
 def _trained(fleet: FleetView) -> int:
     return min(fleet.rules.stop.tokens, fleet.merged_tokens + fleet.unmerged_tokens)
 
 
-def _with_warmup(plan: FleetPlan, fleet: FleetView, kept_steps: float) -> FleetPlan:
-    """Fit the warm-up to a learner that takes this fraction of one machine's steps."""
+def _with_warmup(plan: FleetPlan, fleet: FleetView, shape: FleetShape, factor: float) -> FleetPlan:
+    """Fit the warm-up to a learner's steps, in a run of `factor` times one machine's tokens."""
     adaptive = fleet.rules.adaptive
     if adaptive is None or adaptive.warmup_steps is None:
         return plan
-    return replace(plan, warmup_steps=ceil(adaptive.warmup_steps * min(1.0, kept_steps)))
+    kept_steps = factor / shape.widening
+    full_length = WARMUP_SHARE_MAX * shape.steps if fleet.rules.is_from_scratch else adaptive.warmup_steps
+    return replace(plan, warmup_steps=min(adaptive.warmup_steps, ceil(full_length * kept_steps)))
 
 
 def _resting(plan: FleetPlan, fleet: FleetView, shape: FleetShape, speeds: Mapping[PeerId, float]) -> frozenset[PeerId]:

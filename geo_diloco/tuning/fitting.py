@@ -2,98 +2,65 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import replace
-from math import ceil, inf
+from math import inf
 from statistics import median_low
 
 from geo_diloco.manifest import AdaptiveSpec, CodecSpec, PeerId, RunRules
 from geo_diloco.protocol.plan import PLANNED_CODEC, FleetPlan, OwnBatch
-from geo_diloco.tuning.quality import equal_learners, outer_momentum
-from geo_diloco.tuning.schedule import Job, Schedule
+from geo_diloco.protocol.syncer.timing import ON_TIME, MergeTiming
+from geo_diloco.tuning import released, scripts
+from geo_diloco.tuning.quality import costs_of, equal_learners, fastest_interval, outer_momentum, shape_of
+from geo_diloco.tuning.schedule import Job, Schedule, overhead_s
 from geo_diloco.tuning.sharing import (
     INTERVAL_MIN,
     MERGES_ENOUGH,
-    SCRIPT_MERGES_MIN,
+    TOLERANCE,
     first_beta,
-    gain_factor,
-    has_fleet_rates,
     is_short,
-    script_first_beta,
-    script_outer,
-    step_share,
+    kept_steps,
+    manifest_plan,
+    rounded,
+    split_step,
     total_steps,
 )
 
-TOLERANCE = 1.5
-"""The factor by which a learner's ideal batch size must differ from the planned one, if the fleet has not changed."""
 ALIKE_FACTOR = 1.25
 """Learners within this factor of the median speed take equal steps, so that noise does not change the plan."""
+MOMENTUM_CHANGE_MIN = 0.08
+"""`mu` changes only by this much or more, if the fleet has not changed."""
 
 
-def manifest_plan(rules: RunRules) -> FleetPlan:
-    """Return the plan for one learner on fast links, which has the manifest's values."""
-    adaptive = rules.adaptive or AdaptiveSpec()
-    return FleetPlan(
-        batch_size=adaptive.batch_size or 0,
-        own_batches=(),
-        learning_rate=adaptive.learning_rate or rules.inner.learning_rate,
-        betas=adaptive.betas or rules.inner.betas,
-        warmup_steps=adaptive.warmup_steps or rules.inner.warmup_steps,
-        interval_steps=adaptive.interval_steps or rules.sync.interval_steps,
-        interval_limit="manifest",
-        merge=adaptive.merge or rules.sync.merge,
-        eta=adaptive.eta or rules.outer.eta,
-        mu=adaptive.mu,
-    )
-
-
-def fitted(rules: RunRules, speeds: Mapping[PeerId, float], current: FleetPlan, *, is_sticky: bool) -> FleetPlan:
-    """Return the plan for learners of these relative speeds, with the current interval and codecs."""
-    adaptive = rules.adaptive or AdaptiveSpec()
-    learners = len(speeds)
-    if rules.script is not None:
-        eta, mu = script_outer(learners)
-        beta1, beta2 = adaptive.betas or rules.inner.betas
-        return replace(current, eta=rounded(eta), mu=rounded(mu), betas=(script_first_beta(beta1, learners), beta2))
-    if rules.keeps_quality:
-        return _fitted_fine_tune(rules, speeds, current, is_sticky=is_sticky)
-    plan = replace(
-        manifest_plan(rules),
-        interval_steps=current.interval_steps,
-        interval_limit=current.interval_limit,
-        is_sparse_up=current.is_sparse_up,
-        is_sparse_down=current.is_sparse_down,
-    )
-    if not has_fleet_rates(rules, learners):
-        return plan
-    if adaptive.batch_size is not None:
-        plan = _with_split_step(rules, speeds, plan, current if is_sticky else None)
-    merge = plan.merge if adaptive.merge is None else "mean"
-    gain = gain_factor(learners, is_mean=merge == "mean")
-    eta = plan.eta if adaptive.eta is None or gain < 1 else max(plan.eta, min(1.0, gain * plan.eta))
-    rate = plan.learning_rate if adaptive.learning_rate is None else plan.learning_rate * gain * plan.eta / eta
-    kept_steps = min(1.0, _kept_steps(rules, plan, learners)) if is_short(rules, learners) else 1.0
-    warmup_steps = plan.warmup_steps if adaptive.warmup_steps is None else ceil(plan.warmup_steps * kept_steps)
-    beta1 = plan.betas[0] if adaptive.betas is None else rounded(first_beta(plan.betas[0], learners))
-    plan = replace(plan, learning_rate=rounded(rate), betas=(beta1, plan.betas[1]), warmup_steps=warmup_steps)
-    return replace(plan, merge=merge, eta=rounded(eta))
-
-
-def _fitted_fine_tune(
-    rules: RunRules, speeds: Mapping[PeerId, float], current: FleetPlan, *, is_sticky: bool
+def fitted(
+    rules: RunRules,
+    speeds: Mapping[PeerId, float],
+    current: FleetPlan,
+    *,
+    is_sticky: bool,
+    timing: MergeTiming = ON_TIME,
 ) -> FleetPlan:
-    """Set the steps, in tokens, and the momenta. `budget.py` sets what follows from the steps that learners take."""
+    """Return the plan for learners of these relative speeds, with the current interval and codecs.
+
+    It has the steps, in tokens, and the momenta. `budget.py` sets what follows from the steps that learners take.
+    """
+    if rules.script is not None:
+        return scripts.fitted(rules, len(speeds), current)
+    if not rules.keeps_quality:
+        return released.fitted(rules, speeds, current, is_sticky=is_sticky)
     own = manifest_plan(rules)
     earlier = current.step_tokens_of if is_sticky and current.step_samples else None
     speeds = {peer: 1.0 if 1 / ALIKE_FACTOR <= each <= ALIKE_FACTOR else each for peer, each in speeds.items()}
-    tokens = _split_step(rules, speeds, rules.tokens_per_step, earlier)
-    learners = round(equal_learners(tokens.values()))
+    tokens = split_step(rules, speeds, rules.tokens_per_step, earlier)
+    shares: Collection[float] = speeds.values() if rules.is_from_scratch else tokens.values()
+    learners = round(equal_learners(shares))
+    mu = rounded(outer_momentum(rules, learners, current, timing))
+    is_near = current.mu is not None and abs(mu - current.mu) < MOMENTUM_CHANGE_MIN
     plan = replace(
         current,
         betas=(rounded(first_beta(own.betas[0], learners)), own.betas[1]),
         merge="mean" if len(speeds) > 1 else own.merge,
-        mu=rounded(outer_momentum(learners)),
+        mu=current.mu if is_sticky and is_near else mu,
     )
     fixed = {name: getattr(own, name) for name in ("betas", "merge", "mu") if getattr(rules.adaptive, name) is None}
     plan = replace(plan, **fixed)
@@ -116,40 +83,6 @@ def with_resting(plan: FleetPlan, resting: Collection[PeerId]) -> FleetPlan:
     return replace(plan, own_batches=(*working, *(OwnBatch(peer, 0) for peer in sorted(resting))))
 
 
-def _with_split_step(
-    rules: RunRules, speeds: Mapping[PeerId, float], plan: FleetPlan, earlier: FleetPlan | None
-) -> FleetPlan:
-    sizes = _split_step(rules, speeds, plan.batch_size, None if earlier is None else earlier.batch_size_of)
-    usual = median_low(sizes.values())
-    own = tuple(OwnBatch(peer, size) for peer, size in sizes.items() if size != usual)
-    return replace(plan, batch_size=usual, own_batches=own)
-
-
-def _split_step(
-    rules: RunRules, speeds: Mapping[PeerId, float], full_size: int, earlier: Callable[[PeerId], int] | None
-) -> dict[PeerId, int]:
-    """Divide the step by speed. A learner keeps its `earlier` size if that is close."""
-    total_speed = sum(speeds.values())
-    sizes: dict[PeerId, int] = {}
-    for peer, speed in speeds.items():
-        ideal = max(1.0, full_size * step_share(rules, speed / total_speed))
-        planned = inf if earlier is None else earlier(peer)
-        is_close = planned / TOLERANCE <= ideal <= planned * TOLERANCE
-        sizes[peer] = round(planned if is_close else ideal)
-    return sizes
-
-
-def _kept_steps(rules: RunRules, plan: FleetPlan, learners: int) -> float:
-    """Return each learner's steps as a fraction of those that one learner would take."""
-    if rules.adaptive is None or rules.adaptive.batch_size is None:
-        return 1 / learners
-    if rules.keeps_quality and plan.step_samples:
-        tokens = plan.step_samples * learners + sum(each - plan.step_samples for each in plan.own_tokens.values())
-        return rules.tokens_per_step / max(1, tokens)
-    sequences = plan.batch_size * learners + sum(each.batch_size - plan.batch_size for each in plan.own_batches)
-    return rules.adaptive.batch_size / max(1, sequences)
-
-
 def job_of(
     rules: RunRules,
     plan: FleetPlan,
@@ -159,8 +92,9 @@ def job_of(
     step_s: float,
     step_tokens: int,
     progress: float = 0.0,
+    timing: MergeTiming = ON_TIME,
 ) -> Job:
-    """Describe a run whose median learner takes steps of `step_tokens` in `step_s`."""
+    """Describe a run whose median learner takes steps of `step_tokens` in `step_s`. 0 tokens are not yet known."""
     adaptive = rules.adaptive or AdaptiveSpec()
     manifest_steps = adaptive.interval_steps or rules.sync.interval_steps
     if rules.keeps_quality and 0 < TOLERANCE * plan.step_samples < step_tokens:
@@ -171,13 +105,13 @@ def job_of(
     preferred = usual = manifest_steps
     overhead_steps_max = inf
     if adaptive.interval_steps is not None and is_short(rules, learners):
-        steps = total_steps(rules) * _kept_steps(rules, plan, learners)
+        steps = total_steps(rules) * kept_steps(rules, plan, learners)
         helpful = round(min(steps / MERGES_ENOUGH, steps * (1 - progress) / 2))
         preferred = min(manifest_steps, max(INTERVAL_MIN, helpful))
         usual = max(manifest_steps, manifest_steps * rules.tokens_per_step // max(1, step_tokens))
         if rules.script is not None and learners > 1:
-            overhead_steps_max = steps // SCRIPT_MERGES_MIN
-    return Job(
+            overhead_steps_max = steps // scripts.MERGES_MIN
+    job = Job(
         num_elements=num_elements,
         num_fragments=rules.sync.num_fragments,
         step_s=step_s,
@@ -186,9 +120,17 @@ def job_of(
         overhead_steps_max=overhead_steps_max,
         ups=(CodecSpec(name=adaptive.codec_up), PLANNED_CODEC) if adaptive.codec_up else (rules.codec_up,),
         downs=(CodecSpec(name=adaptive.codec_down), PLANNED_CODEC) if adaptive.codec_down else (rules.codec_down,),
+        sparse_costs=costs_of(rules).sparse,
         is_interval_fixed=adaptive.interval_steps is None,
         lets_learners_thin=bool(rules.codec_up_choices) and not adaptive.codec_up,
     )
+    follows_links_down = rules.is_from_scratch and not job.is_interval_fixed and learners > 1
+    if not (follows_links_down and step_tokens and rules.stop.tokens):
+        return job
+    every_step = replace(plan, interval_steps=1, is_sparse_up=False, is_sparse_down=False)
+    shape = shape_of(rules, every_step, [1.0] * learners, step_tokens)
+    fastest = fastest_interval(shape, overhead_s(job) / step_s, longest=usual)
+    return replace(job, preferred_steps=fastest, overhead_steps_max=fastest, delay_s=timing.late_steps * step_s)
 
 
 def with_schedule(plan: FleetPlan, schedule: Schedule, rules: RunRules) -> FleetPlan:
@@ -197,7 +139,3 @@ def with_schedule(plan: FleetPlan, schedule: Schedule, rules: RunRules) -> Fleet
         return plan
     limit = schedule.limit or ("manifest" if schedule.interval_steps == rules.adaptive.interval_steps else "budget")
     return replace(plan, interval_steps=schedule.interval_steps, interval_limit=limit)
-
-
-def rounded(value: float) -> float:
-    return float(f"{value:.3g}")

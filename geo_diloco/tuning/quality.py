@@ -1,4 +1,4 @@
-"""Model what a fleet costs a fine-tune, and the rates that suit it (docs/design/planning.md).
+"""Model what a fleet costs a run, and the rates that suit it (docs/design/planning.md).
 
 A fleet learns less from a token than one machine, for two reasons. Between two merges its learners find partly the same
 improvements, and steps that cannot be split are fewer. Both losses grow with the square root of what is done side by
@@ -13,18 +13,24 @@ from math import sqrt
 
 from geo_diloco.manifest import LoraSpec, RunRules
 from geo_diloco.protocol.plan import FleetPlan
-from geo_diloco.tuning.schedule import codec_cost
-from geo_diloco.tuning.sharing import GAIN_LEARNERS_MAX, MERGES_ENOUGH, total_steps
+from geo_diloco.protocol.syncer.timing import ON_TIME, MergeTiming
+from geo_diloco.tuning.schedule import ROUND_SHARE_MAX, USUAL_SPARSE_COSTS, SparseCosts
+from geo_diloco.tuning.sharing import GAIN_LEARNERS_MAX, INTERVAL_MIN, MERGES_ENOUGH, total_steps
 
-MERGE_COST = 1.0
 STEP_COST = 4.5
-"""The weights of the two losses in `FleetShape.token_factor`."""
+"""The weight of the loss from fewer steps in `FleetShape.token_factor`."""
+LATE_COST = 2.0
+"""Each step by which an update takes longer than half of a sweep costs as much as this many steps of the interval."""
+INTERVAL_GAIN_MIN = 1.01
+"""A run from scratch merges more often only if that brings its quality nearer by this factor."""
+HALF_MOMENTUM_STEPS = 3
+"""With Muon, an interval of this many steps halves the outer momentum."""
 FACTOR_MAX = 2.0
 """A fleet trains at most this many times one machine's tokens."""
 REST_GAIN = 0.97
 """Learners begin or end a rest only if that lowers the remaining time to this fraction."""
 COUNTS_MAX = 64
-"""The most sizes of a fleet that are compared."""
+"""The most sizes of a fleet, or intervals, that are compared."""
 ADAPTER_RATE = 1.5e-3
 ADAPTER_RATE_STEPS = 100
 """One machine trains an adapter at `ADAPTER_RATE` if it takes up to this many steps. With more, the rate
@@ -38,6 +44,23 @@ LARGE_ADAPTER_RATE = 1e-3
 
 
 @dataclass(frozen=True, kw_only=True)
+class Costs:
+    """What a kind of run loses by merging less often or less exactly."""
+
+    merge: float
+    """The weight of that loss in `FleetShape.token_factor`."""
+    sparse: SparseCosts
+
+
+FINE_TUNE = Costs(merge=1.0, sparse=USUAL_SPARSE_COSTS)
+FROM_SCRATCH = Costs(merge=3.5, sparse=SparseCosts(up=3.5, down=3.5, both=4.0))
+
+
+def costs_of(rules: RunRules) -> Costs:
+    return FROM_SCRATCH if rules.is_from_scratch else FINE_TUNE
+
+
+@dataclass(frozen=True, kw_only=True)
 class FleetShape:
     """How a fleet takes one machine's budget."""
 
@@ -48,19 +71,25 @@ class FleetShape:
     widening: float
     """One step of every learner, over one machine's step."""
     merges: float
-    """How often the budget lets each weight be merged. Sparse merges count for less."""
+    """How often the budget lets each weight be merged. Sparse and late merges count for less."""
+    costs: Costs
 
     @property
     def token_factor(self) -> float:
         """The tokens with which the fleet reaches one machine's quality, over that machine's."""
         merge_loss = (sqrt(equal_learners(self.speeds)) - 1) / sqrt(self.merges)
         step_loss = (sqrt(max(1.0, self.widening)) - 1) / sqrt(self.steps)
-        return 1 + MERGE_COST * merge_loss + STEP_COST * step_loss
+        return 1 + self.costs.merge * merge_loss + STEP_COST * step_loss
 
     @property
     def duration(self) -> float:
         """The time to that quality, over that of one machine with a speed of 1."""
         return self.token_factor / sum(self.speeds)
+
+    @property
+    def worth(self) -> float:
+        """How many times as soon as one machine with a speed of 1 the fleet reaches that machine's quality."""
+        return 1 / self.duration
 
     def with_speeds(self, speeds: Sequence[float]) -> FleetShape:
         """Return the shape of other learners, if steps and sweeps take as long as they do now."""
@@ -69,14 +98,48 @@ class FleetShape:
         return replace(self, speeds=speeds, widening=self.widening * growth, merges=merges)
 
 
-def shape_of(rules: RunRules, plan: FleetPlan, speeds: Collection[float], step_tokens: float) -> FleetShape:
+def shape_of(
+    rules: RunRules, plan: FleetPlan, speeds: Collection[float], step_tokens: float, timing: MergeTiming = ON_TIME
+) -> FleetShape:
     """Describe learners with these speeds, if one with a speed of 1 takes steps of `step_tokens`. Requires a budget."""
     widening = step_tokens * sum(speeds) / rules.tokens_per_step
-    is_planned = rules.adaptive is not None and rules.adaptive.interval_steps is not None
-    interval = plan.interval_steps if is_planned else rules.sync.interval_steps
-    sweep_steps = interval * widening * codec_cost(is_sparse_up=plan.is_sparse_up, is_sparse_down=plan.is_sparse_down)
+    interval: float = _interval(rules, plan)
+    if excess := _excess_delay(timing, interval):
+        interval = max(interval, timing.sweep_steps) * (1 + LATE_COST * excess)
+    costs = costs_of(rules)
+    interval *= costs.sparse.of(is_sparse_up=plan.is_sparse_up, is_sparse_down=plan.is_sparse_down)
     steps = total_steps(rules)
-    return FleetShape(speeds=tuple(speeds), steps=steps, widening=widening, merges=max(1.0, steps / sweep_steps))
+    merges = max(1.0, steps / (interval * widening))
+    return FleetShape(speeds=tuple(speeds), steps=steps, widening=widening, merges=merges, costs=costs)
+
+
+def _interval(rules: RunRules, plan: FleetPlan) -> int:
+    is_planned = rules.adaptive is not None and rules.adaptive.interval_steps is not None
+    return plan.interval_steps if is_planned else rules.sync.interval_steps
+
+
+def _excess_delay(timing: MergeTiming, interval: float) -> float:
+    """Return the part of a sweep by which updates are later than a schedule allows. A new interval counts at once."""
+    return max(0.0, timing.late_steps / max(interval, timing.sweep_steps) - ROUND_SHARE_MAX)
+
+
+def fastest_interval(every_step: FleetShape, overhead_steps: float, *, longest: int) -> int:
+    """Return the interval that reaches one machine's quality soonest, if a sweep takes a learner `overhead_steps`.
+
+    `every_step` is the fleet's shape at an interval of 1. Of nearly equal intervals, the longest wins.
+    """
+
+    def duration(interval: int) -> float:
+        shape = replace(every_step, merges=max(1.0, every_step.merges / interval))
+        return shape.token_factor * (1 + overhead_steps / interval)
+
+    shortest = min(INTERVAL_MIN, longest)
+    intervals: set[int] = {
+        round(shortest * (longest / shortest) ** (part / COUNTS_MAX)) for part in range(COUNTS_MAX + 1)
+    }
+    durations = {interval: duration(interval) for interval in intervals}
+    limit = INTERVAL_GAIN_MIN * min(durations.values())
+    return max(interval for interval, each in durations.items() if each <= limit)
 
 
 def equal_learners(shares: Collection[float]) -> float:
@@ -108,16 +171,31 @@ def rank_factor(lora: LoraSpec) -> float:
 
 
 def rate_factor(token_factor: float) -> float:
-    """Return the factor on one machine's rate, for a fleet that trains this many times as long.
-
-    Steps that are fewer because they are wider need no higher rate here: `outer_momentum` lengthens them already.
-    """
+    """Return the factor on one machine's rate, for a fleet that trains this many times as long."""
     return 1 / sqrt(token_factor)
 
 
-def outer_momentum(learners: float) -> float:
-    """Return the `mu` that lengthens the mean delta by the square root of the learners.
+def wide_step_factor(rules: RunRules, widening: float) -> float:
+    """Return the factor on the rate that data-parallel training would take for a step that is this much wider.
 
-    Adam divides by the noise of a learner's own gradients, which is that much larger than one machine's.
+    Only Muon from scratch bears it. Otherwise, `outer_momentum` alone lengthens the fewer steps.
     """
-    return 1 - 1 / sqrt(min(learners, GAIN_LEARNERS_MAX))
+    return sqrt(min(max(1.0, widening), GAIN_LEARNERS_MAX)) if _pretrains_with_muon(rules) else 1.0
+
+
+def _pretrains_with_muon(rules: RunRules) -> bool:
+    return rules.is_from_scratch and rules.inner.optimizer == "muon"
+
+
+def outer_momentum(rules: RunRules, learners: float, plan: FleetPlan, timing: MergeTiming = ON_TIME) -> float:
+    """Return the `mu` that lengthens the mean delta by up to the square root of the learners.
+
+    The inner optimizer divides by the noise of a learner's own gradients, which is that much larger than one
+    machine's. It takes less where Muon's own momentum still carries the last interval's direction, and where learners
+    have little time to correct an update before they are sampled again.
+    """
+    mu = 1 - 1 / sqrt(min(learners, GAIN_LEARNERS_MAX))
+    interval = _interval(rules, plan)
+    if _pretrains_with_muon(rules):
+        mu *= interval / (interval + HALF_MOMENTUM_STEPS)
+    return mu * (1 - _excess_delay(timing, interval) / (1 - ROUND_SHARE_MAX))

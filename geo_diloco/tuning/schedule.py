@@ -20,9 +20,6 @@ from geo_diloco.tuning.links import FleetLinks
 INTERVAL_MAX = 1_000_000
 LOAD_MAX = 0.7
 """The largest part of the time for which a link or a server should be busy."""
-SPARSE_UP_COST = 1.2
-SPARSE_DOWN_COST = 1.3
-"""A sparse direction costs as much loss as an interval that is this many times as long."""
 SLOW_SWEEP_S = 4.0
 SLOW_FRAGMENT_S = 0.25
 """A sweep that is quicker than either does not show a full link, since round trips and busy processors take as long."""
@@ -33,6 +30,23 @@ OVERHEAD_MAX = 0.05
 ROUND_OVERHEAD_S = 0.024
 ELEMENT_OVERHEAD_S = 1e-8
 """A learner's processor time for a round: a fixed part, and one for each element of the fragment."""
+
+
+class SparseCosts(NamedTuple):
+    """A sparse direction costs as much loss as an interval that is this many times as long."""
+
+    up: float
+    down: float
+    both: float
+
+    def of(self, *, is_sparse_up: bool, is_sparse_down: bool) -> float:
+        """Return the dense interval that ends at the same loss, over the real one."""
+        if is_sparse_up:
+            return self.both if is_sparse_down else self.up
+        return self.down if is_sparse_down else 1.0
+
+
+USUAL_SPARSE_COSTS = SparseCosts(up=1.2, down=1.3, both=1.2 * 1.3)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -49,6 +63,7 @@ class Job:
     ups: tuple[CodecSpec, ...]
     downs: tuple[CodecSpec, ...]
     """The codecs to choose from: the manifest's, and `PLANNED_CODEC` if the run allows it."""
+    sparse_costs: SparseCosts = USUAL_SPARSE_COSTS
     is_interval_fixed: bool = False
     lets_learners_thin: bool = False
     """Whether slow uplinks are left to the learners' own choice of codec."""
@@ -56,6 +71,8 @@ class Job:
     """The longest interval that saving the learners' time can justify."""
     merge_s: float = 0.0
     """The servers' time for merging every fragment once."""
+    delay_s: float = 0.0
+    """The measured time from a learner's sample to the arrival of its update. Busy machines lengthen it."""
 
     def codecs(self, choice: Schedule | FleetPlan) -> tuple[CodecSpec, CodecSpec]:
         """Return the chosen codecs of contributions and of updates."""
@@ -95,14 +112,13 @@ def schedule_with(job: Job, links: FleetLinks, up: CodecSpec, down: CodecSpec) -
     upload = links.upload(job.num_bytes(up))
     download = links.download(job.num_bytes(down))
     round_s = ROUND_TRIPS * links.round_trip_s + (upload.seconds + job.merge_s + download.seconds) / job.num_fragments
-    overhead_s = job.num_fragments * ROUND_OVERHEAD_S + job.num_elements * ELEMENT_OVERHEAD_S
     loads = [
         _Need(upload.seconds / LOAD_MAX, "uplinks", upload.is_at_servers),
         _Need(download.seconds / LOAD_MAX, "downlinks", download.is_at_servers),
         _Need(job.merge_s / LOAD_MAX, "merging", True),
     ]
-    overhead = _Need(min(overhead_s / OVERHEAD_MAX, job.overhead_steps_max * job.step_s), "overhead")
-    wishes = [*loads, _Need(round_s / ROUND_SHARE_MAX, "latency"), overhead]
+    overhead = _Need(min(overhead_s(job) / OVERHEAD_MAX, job.overhead_steps_max * job.step_s), "overhead")
+    wishes = [*loads, _Need(max(round_s, job.delay_s) / ROUND_SHARE_MAX, "latency"), overhead]
     usual_s = job.usual_steps * job.step_s
     needs = [_Need(job.preferred_steps * job.step_s, None)]
     needs += [each._replace(sweep_s=min(each.sweep_s, usual_s)) for each in sorted(wishes, key=_seconds, reverse=True)]
@@ -111,18 +127,23 @@ def schedule_with(job: Job, links: FleetLinks, up: CodecSpec, down: CodecSpec) -
         if LOAD_MAX * each.sweep_s >= _slow_s(job) or _is_thinned(job, each, up, down):
             needs += [] if is_left_to_learners else [each]
     need = max(needs, key=_seconds)
-    steps = min(INTERVAL_MAX, ceil(round(need.sweep_s / job.step_s, 6)))
+    steps = _steps(need.sweep_s, job.step_s)
     is_sparse_up = up != job.ups[0]
     is_sparse_down = down != job.downs[0]
-    cost = steps * codec_cost(is_sparse_up=is_sparse_up, is_sparse_down=is_sparse_down)
+    cost = steps * job.sparse_costs.of(is_sparse_up=is_sparse_up, is_sparse_down=is_sparse_down)
     if job.is_interval_fixed:
         return Schedule(job.preferred_steps, None, need.is_at_servers, is_sparse_up, is_sparse_down, cost)
     return Schedule(steps, need.limit, need.is_at_servers, is_sparse_up, is_sparse_down, cost)
 
 
-def codec_cost(*, is_sparse_up: bool, is_sparse_down: bool) -> float:
-    """Return the dense interval that ends at the same loss, over the real one."""
-    return (SPARSE_UP_COST if is_sparse_up else 1) * (SPARSE_DOWN_COST if is_sparse_down else 1)
+def shortest_interval(busy_s: float, step_s: float) -> int:
+    """Return the shortest interval that a link or a server carries, if a sweep keeps it busy for `busy_s`."""
+    return _steps(busy_s / LOAD_MAX, step_s)
+
+
+def overhead_s(job: Job) -> float:
+    """Return the processor time that a sweep takes from a learner."""
+    return job.num_fragments * ROUND_OVERHEAD_S + job.num_elements * ELEMENT_OVERHEAD_S
 
 
 def closing_s(job: Job, links: FleetLinks, schedule: Schedule) -> float:
@@ -135,6 +156,10 @@ def closing_s(job: Job, links: FleetLinks, schedule: Schedule) -> float:
 def _is_thinned(job: Job, need: _Need, up: CodecSpec, down: CodecSpec) -> bool:
     """Return whether the need is that of a direction which is known to be slow, because it was made sparse."""
     return (need.limit == "uplinks" and up != job.ups[0]) or (need.limit == "downlinks" and down != job.downs[0])
+
+
+def _steps(sweep_s: float, step_s: float) -> int:
+    return min(INTERVAL_MAX, ceil(round(sweep_s / step_s, 6)))
 
 
 def _slow_s(job: Job) -> float:

@@ -1,30 +1,42 @@
-"""The rules by which a fleet shares a run. They are derived in docs/design/planning.md.
+"""How a fleet shares a run's steps. The rules are derived in docs/design/planning.md.
 
 The syncer applies them to its learners, and `init` to the fleets for which it estimates the time.
 """
 
 from __future__ import annotations
 
-from geo_diloco.manifest import RunRules
+from collections.abc import Callable, Mapping
+from math import inf
+
+from geo_diloco.manifest import AdaptiveSpec, PeerId, RunRules
+from geo_diloco.protocol.plan import FleetPlan
 
 STEPS_ENOUGH = 1200
 """A learner that takes this many steps gains little from smaller ones."""
 MERGES_ENOUGH = 24
-"""A short run gains little from merging each fragment more often than this."""
+"""A short fine-tune gains little from merging each fragment more often than this."""
 INTERVAL_MIN = 4
-MEAN_GAIN_POWER = 0.4
-RDA_GAIN_POWER = -0.25
 GAIN_LEARNERS_MAX = 8
 """The learning rate and the momentum follow the number of learners up to this many."""
-SCRIPT_GAIN_MAX = 4
-"""The same limit for a script run."""
-SCRIPT_MERGES_MIN = 8
-"""Outer momentum needs this many merges, and a script run has no longer budget to make up for fewer."""
-SCRIPT_SETTLING_SHARE = 0.15
-"""The last part of a script run, which has no outer momentum."""
-SCRIPT_SETTLING_MERGES = 2
-"""Slow links lengthen that part to this many intervals, which training needs to correct the last long step."""
-SCRIPT_SETTLING_SHARE_MAX = 0.5
+TOLERANCE = 1.5
+"""The factor by which a learner's ideal batch size must differ from the planned one, if the fleet has not changed."""
+
+
+def manifest_plan(rules: RunRules) -> FleetPlan:
+    """Return the plan for one learner on fast links, which has the manifest's values."""
+    adaptive = rules.adaptive or AdaptiveSpec()
+    return FleetPlan(
+        batch_size=adaptive.batch_size or 0,
+        own_batches=(),
+        learning_rate=adaptive.learning_rate or rules.inner.learning_rate,
+        betas=adaptive.betas or rules.inner.betas,
+        warmup_steps=adaptive.warmup_steps or rules.inner.warmup_steps,
+        interval_steps=adaptive.interval_steps or rules.sync.interval_steps,
+        interval_limit="manifest",
+        merge=adaptive.merge or rules.sync.merge,
+        eta=adaptive.eta or rules.outer.eta,
+        mu=adaptive.mu,
+    )
 
 
 def own_budget(rules: RunRules) -> int:
@@ -55,19 +67,34 @@ def is_short(rules: RunRules, learners: float) -> bool:
     return is_shared(rules, learners) and total_steps(rules) < STEPS_ENOUGH * learners
 
 
-def has_fleet_rates(rules: RunRules, learners: float) -> bool:
-    """Return whether the rates follow the number of learners.
+def split_step(
+    rules: RunRules, speeds: Mapping[PeerId, float], full_size: int, earlier: Callable[[PeerId], int] | None
+) -> dict[PeerId, int]:
+    """Divide the step by speed. A learner keeps its `earlier` size if that is close."""
+    total_speed = sum(speeds.values())
+    sizes: dict[PeerId, int] = {}
+    for peer, speed in speeds.items():
+        ideal = max(1.0, full_size * _step_share(rules, speed / total_speed))
+        planned = inf if earlier is None else earlier(peer)
+        is_close = planned / TOLERANCE <= ideal <= planned * TOLERANCE
+        sizes[peer] = round(planned if is_close else ideal)
+    return sizes
 
-    A long fine-tune of 0.6.0 trains at one learner's rates, which an upgrade must not change. Its codecs do not adapt.
-    """
-    adaptive = rules.adaptive
-    adapts_codec = adaptive is not None and bool(adaptive.codec_up or adaptive.codec_down)
-    return is_short(rules, learners) or (is_shared(rules, learners) and adapts_codec)
 
-
-def step_share(rules: RunRules, speed_share: float) -> float:
+def _step_share(rules: RunRules, speed_share: float) -> float:
     """Return the fraction of a full step for a learner that has this fraction of the fleet's speed."""
     return min(1.0, speed_share * max(1.0, total_steps(rules) / STEPS_ENOUGH))
+
+
+def kept_steps(rules: RunRules, plan: FleetPlan, learners: int) -> float:
+    """Return each learner's steps as a fraction of those that one learner would take."""
+    if rules.adaptive is None or rules.adaptive.batch_size is None:
+        return 1 / learners
+    if rules.keeps_quality and plan.step_samples:
+        tokens = plan.step_samples * learners + sum(each - plan.step_samples for each in plan.own_tokens.values())
+        return rules.tokens_per_step / max(1, tokens)
+    sequences = plan.batch_size * learners + sum(each.batch_size - plan.batch_size for each in plan.own_batches)
+    return rules.adaptive.batch_size / max(1, sequences)
 
 
 def first_beta(beta: float, learners: float) -> float:
@@ -75,34 +102,5 @@ def first_beta(beta: float, learners: float) -> float:
     return float(beta ** min(learners, GAIN_LEARNERS_MAX))
 
 
-def gain_factor(learners: float, *, is_mean: bool) -> float:
-    """Return the factor on the product of the inner and the outer learning rate.
-
-    The mean of several deltas is shorter than each of them, while RDA stretches their noise back to full length.
-    """
-    return float(min(learners, GAIN_LEARNERS_MAX) ** (MEAN_GAIN_POWER if is_mean else RDA_GAIN_POWER))
-
-
-def script_outer(learners: int) -> tuple[float, float]:
-    """Return the outer `eta` and `mu` for this many learners of a script run.
-
-    Over the following merges, the mean of their deltas moves Theta by eta / (1 - mu) times its length.
-    """
-    return 1.0, 1 - 1 / min(learners, SCRIPT_GAIN_MAX)
-
-
-def is_settling(rules: RunRules, progress: float, unmerged_tokens: int, learners: int) -> bool:
-    """Return whether a script run is so near its end that outer momentum would do harm.
-
-    It keeps moving the weights after the script has lowered its rate, so that neither training nor the statistics of
-    BatchNorm can follow them.
-    """
-    unmerged = unmerged_tokens / rules.stop.tokens if rules.stop.tokens else 0.0
-    last_merges = SCRIPT_SETTLING_MERGES * rules.sync.interval_steps * learners / total_steps(rules)
-    share = min(SCRIPT_SETTLING_SHARE_MAX, max(SCRIPT_SETTLING_SHARE, last_merges))
-    return rules.script is not None and progress + unmerged >= 1 - share
-
-
-def script_first_beta(beta: float, learners: int) -> float:
-    """Return Adam's first beta in a script run. The outer momentum takes its place, since both together overshoot."""
-    return beta if learners == 1 else min(beta, max(0.0, 1 - learners / SCRIPT_GAIN_MAX))
+def rounded(value: float) -> float:
+    return float(f"{value:.3g}")

@@ -19,10 +19,11 @@ from geo_diloco.protocol.plan import SAMPLES_MAX, FleetPlan, rules_with_plan
 from geo_diloco.protocol.syncer.fleet import FleetView, LearnerView
 from geo_diloco.protocol.syncer.pacing import SWEEP_COMMITS_MIN
 from geo_diloco.tuning.budget import BudgetKeeper
-from geo_diloco.tuning.fitting import TOLERANCE, fitted, job_of, manifest_plan, with_resting, with_schedule
+from geo_diloco.tuning.fitting import fitted, job_of, with_resting, with_schedule
 from geo_diloco.tuning.links import FleetLinks
 from geo_diloco.tuning.schedule import Job, Schedule, best_schedule, schedule_with
-from geo_diloco.tuning.sharing import is_settling, is_short
+from geo_diloco.tuning.scripts import is_settling
+from geo_diloco.tuning.sharing import TOLERANCE, is_short, manifest_plan
 
 REVIEW_MS = 500
 SETTLE_MS = 5_000
@@ -43,7 +44,7 @@ CODEC_GAIN = 0.9
 FIRST_INTERVAL_FACTOR = 2
 """A fine-tune's interval is this many times the preferred one until its links are measured."""
 GROWTH_MAX = 2
-"""After the first sweep, a fine-tune's interval grows by at most this factor in each."""
+"""After the first sweep, the interval of a run that keeps its quality grows by at most this factor in each."""
 PATIENCE_MAX = 64
 """The most sweeps for which more traffic must be wanted. The number doubles whenever such a change had to be undone."""
 
@@ -132,7 +133,7 @@ class _TermTuner:
         """Return the plan with the learners' steps, and with the schedule that their links carry."""
         rules = fleet.rules
         self._step_tokens.append(median_low(each.step_tokens or _planned_tokens(rules, current) for each in learners))
-        wanted = fitted(rules, speeds, current, is_sticky=speeds.keys() == self._planned_for)
+        wanted = fitted(rules, speeds, current, is_sticky=speeds.keys() == self._planned_for, timing=fleet.timing)
         if self._is_step_due(wanted, fleet, len(learners), now):
             self._planned_for = frozenset(speeds)
             self._step_tokens.clear()
@@ -185,6 +186,7 @@ class _TermTuner:
             step_s=fleet.pace_us / 1e6,
             step_tokens=round(fmean(self._step_tokens)),
             progress=fleet.progress,
+            timing=fleet.timing,
         )
         job = replace(job, merge_s=fleet.merge_ms / 1000 * job.num_fragments / fleet.num_servers)
         sweeps = fleet.num_commits / max(SWEEP_COMMITS_MIN, job.num_fragments)
@@ -210,7 +212,7 @@ class _TermTuner:
         return planned
 
     def _with_bounded_growth(self, wanted: Schedule, plan: FleetPlan, sweeps: float) -> Schedule:
-        """Let one stalled transfer cost a fine-tune few merges. The first sweep may show any rate."""
+        """Let one stalled transfer cost few merges. The first sweep may show any rate."""
         if int(sweeps) != self._sweep:
             self._sweep = int(sweeps)
             self._interval_max = GROWTH_MAX * plan.interval_steps
@@ -287,7 +289,8 @@ def _with_first_interval(plan: FleetPlan, rules: RunRules, fleet: FleetView, lea
     if is_measured or rules.adaptive is None:
         return plan
     job = job_of(rules, plan, learners=learners, num_elements=fleet.num_elements, step_s=1.0, step_tokens=0)
-    is_careful = rules.keeps_quality and learners > 1 and is_short(rules, learners)
+    is_fine_tune = rules.keeps_quality and not rules.is_from_scratch
+    is_careful = is_fine_tune and learners > 1 and is_short(rules, learners)
     steps = FIRST_INTERVAL_FACTOR * job.preferred_steps if is_careful else job.preferred_steps
     first = Schedule(
         interval_steps=steps,

@@ -88,6 +88,7 @@ COMMANDS: dict[str, list[str]] = {
         "--force",
         "--from",
         "--from-scratch",
+        "--gpus",
         "--ignore-field",
         "--keep-rows",
         "--labels",
@@ -113,6 +114,7 @@ COMMANDS: dict[str, list[str]] = {
         "--text",
         "--text-field",
         "--token-dtype",
+        "--tokens",
         "--train-on",
         "--uplink",
         "--weight",
@@ -199,7 +201,7 @@ COMMANDS["finetune"] = sorted(
         "--volunteer",
     }.union(["--max-memory", "--dtype", "--micro-batch", "--resource-check"])
     .union(["--activation-checkpointing", "--quantize-base", "--compile"])
-    .difference(["--model", "--data", "--force", "--from", "--factory", "--own-data"])
+    .difference(["--model", "--data", "--force", "--from", "--factory", "--own-data", "--gpus", "--tokens"])
     .difference(["--script", "--labels", "--maximize", "--minimize"])
 )
 GROUP = {

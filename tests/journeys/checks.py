@@ -15,6 +15,7 @@ from geo_diloco.monitoring.report import report_of
 from geo_diloco.runtime.storage.chain import read_entries
 from geo_diloco.runtime.wire.status import RunStatus
 from tests.journeys import gguf, models, reference, script, task
+from tests.journeys.run import SEQUENCE_LENGTH
 
 IMPROVEMENT_MIN = 0.7
 """The part of the plain loop's improvement that a run must reach. A busy host merges less often, which costs some."""
@@ -252,6 +253,15 @@ def budget_suits_the_fleet(run, status):
     elif not run.journey.data.is_script:
         assert planned == run.budget
     assert planned <= status["tokens_total"]
+
+
+def run_from_scratch_fits_its_fleet(run, export):
+    assert export.facts["trained_context"] == SEQUENCE_LENGTH
+    entries = read_entries(run.root / "founder" / "chain.jsonl")
+    plans = [each.plan for each in entries if each.kind == "plan"]
+    if len(run.learners) > 1:
+        assert any(each.merge == "mean" and each.mu for each in plans)
+        assert any(each.mu for each in entries if each.kind == "commit")
 
 
 def outage_is_named(run, export):

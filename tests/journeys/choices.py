@@ -203,6 +203,8 @@ PINNED = [
     # The stop token must outlast a run that has no chats.
     "founder_killed-gemma3_base-frugal-continued-text-private-invite-1",
     "learner_killed-llama_bf16-default-lora-messages-private-best-8",
+    # Eight learners from scratch, whose merges are late on a busy host.
+    "calm-llama_bf16-default-scratch-text-open-syncer_folder-8",
     # A standby must go on with the budget that the founder has lengthened.
     "takeover-llama_wide-default-defaults-messages-open-syncer_folder-3",
     "calm-llama_bf16-default-full-messages-thinnest-syncer_folder-1",

@@ -73,6 +73,8 @@ def test_journey(journey, tmp_path):
         if journey.machine.has_gpu:
             gpu.only_cards_ran_the_model(run, status, folders[-1])
         checks.budget_suits_the_fleet(run, status)
+        if journey.training.is_from_scratch:
+            checks.run_from_scratch_fits_its_fleet(run, exports[-1])
         if journey.midway.name == "founder_asleep":
             checks.outage_is_named(run, exports[-1])
         checks.bases_were_streamed(run)

@@ -81,7 +81,7 @@ def _plain_lines(status: RunStatus) -> list[str]:
 
 
 def _plan_lines(status: RunStatus) -> list[str]:
-    return [] if status.plan is None or status.finished else [f"plan: {status.plan.text[:300]}"]
+    return [] if status.plan is None or status.finished else [f"plan: {status.plan.text[:500]}"]
 
 
 def _relay_lines(status: RunStatus) -> list[str]:

@@ -54,7 +54,7 @@ from geo_diloco.protocol.events import (
     UploadSent,
 )
 from geo_diloco.protocol.messages import BlobRef
-from geo_diloco.protocol.plan import FleetPlan, planned_batch_size, planned_step_tokens
+from geo_diloco.protocol.plan import FleetPlan
 from geo_diloco.runtime.driver import Driver, Interpreter
 from geo_diloco.runtime.net.client import TransferRefused
 from geo_diloco.runtime.net.control import check_peer_at
@@ -247,16 +247,8 @@ class LearnerHandler:
         has_changed = ledger.amended != amended or ledger.lineage != lineage or ledger.plan != self._shared_plan
         if has_changed or schedule.learning_rate is None:
             is_extended = ledger.lineage > lineage and ledger.amended != amended and ledger.progress < progress
-            rules = core.rules
-            self.mailbox.schedule = RunSchedule(
-                learning_rate=rules.inner.learning_rate,
-                stop_tokens=rules.stop.tokens,
-                extensions=schedule.extensions + is_extended,
-                warmup_steps=rules.inner.warmup_steps,
-                batch_size=planned_batch_size(rules, ledger.plan, core.peer),
-                beta1=rules.inner.betas[0] if rules.adaptive and rules.adaptive.betas else None,
-                step_tokens=planned_step_tokens(rules, ledger.plan, core.peer),
-            )
+            extensions = schedule.extensions + is_extended
+            self.mailbox.schedule = RunSchedule.of(core.rules, ledger.plan, core.peer, extensions)
             self._shared_plan = ledger.plan
         self._last_schedule_inputs = ledger.lineage, ledger.progress, ledger.amended
         self.mailbox.set_progress(ledger.progress)

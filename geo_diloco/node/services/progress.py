@@ -23,6 +23,7 @@ from geo_diloco.protocol.metrics import selected_metric, signed
 from geo_diloco.protocol.reasons import Reason, Why
 from geo_diloco.protocol.status import LearnerStatus, PeerStatus, Waiting
 from geo_diloco.runtime.driver import Driver
+from geo_diloco.runtime.wire.plan_text import worth_text
 
 POLL_S = 5.0
 FIRST_S = 10.0
@@ -156,8 +157,8 @@ class ProgressLogger:
         if problem := self.relay_problem():
             return f"{run}; only this peer's own network can reach it, because {problem}"
         if self._serves:
-            parts = (run, self._learners_text(status), self._loss_text(status), self._stall_text(status))
-            return "; ".join(filter(None, parts))
+            learners = self._learners_text(status), worth_text(status)
+            return "; ".join(filter(None, (run, *learners, self._loss_text(status), self._stall_text(status))))
         if status.training is not None:
             rounds = f"took part in {_plural(self.num_rounds, 'round')}"
             if status.rules.script is not None and (reported := self._loss_text(status)):

@@ -9,6 +9,7 @@ from geo_diloco.protocol.plan import DeclaredWork, FleetPlan
 from geo_diloco.protocol.syncer.membership import AWAY_MS, Member, Membership
 from geo_diloco.protocol.syncer.pacing import Pacer
 from geo_diloco.protocol.syncer.tally import GIVE_UP_INTERVALS
+from geo_diloco.protocol.syncer.timing import ON_TIME, MergeTiming
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -50,6 +51,7 @@ class FleetView:
     merged_tokens: int = 0
     unmerged_tokens: int = 0
     """The work that the connected learners have reported and that `progress` lacks."""
+    timing: MergeTiming = ON_TIME
 
 
 def learner_views(membership: Membership, pacer: Pacer, rules: RunRules, now: MonoMs) -> tuple[LearnerView, ...]:

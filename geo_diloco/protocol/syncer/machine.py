@@ -425,6 +425,7 @@ class SyncerMachine:
             num_elements=sum(self._ledger.num_elements),
             pace_us=self._membership.pace_us(),
             merge_ms=self._rounds.merge_ms,
+            timing=self._rounds.timer.timing(),
             update_share=self._rounds.update_share,
             num_servers=pacer.num_servers,
             unmerged_tokens=sum(

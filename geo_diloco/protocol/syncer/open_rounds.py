@@ -43,6 +43,7 @@ from geo_diloco.protocol.syncer.tally import (
     StragglerTracker,
     delivery_state_of,
 )
+from geo_diloco.protocol.syncer.timing import MergeTimer
 from geo_diloco.protocol.syncer.weights import WeightPolicy
 
 MERGE_RETRY_MS = 1000
@@ -79,6 +80,7 @@ class OpenRounds:
         self.pacer = Pacer(membership, is_on=is_paced, recovers_promptly=rules.policies.ends_overload_promptly)
         self.pacer.set_planned(self._plans_interval)
         self._merges_ms: deque[int] = deque(maxlen=ROUND_HISTORY_MAX)
+        self.timer = MergeTimer()
         self._update_shares: deque[float] = deque(maxlen=POOLED_DOWNLOADS)
         self._conditions: RunConditions | None = None
         self._history: deque[RoundStatus] = deque(maxlen=ROUND_HISTORY_MAX)
@@ -619,6 +621,7 @@ class OpenRounds:
         self._schedule.push(entry.fragment, round_.due_again)
         merge_ms = (round_.merged_at or now) - closing.at
         self._merges_ms.append(merge_ms)
+        self.timer.committed(entry, self._clock.micro_steps / MICRO)
         self._delayed.merged(each.peer for each in entry.participants)
         codec = self.rules.codec_down
         typical_bytes = self._ledger.num_elements[entry.fragment] * typical_bits(codec.name, codec.density) / 8

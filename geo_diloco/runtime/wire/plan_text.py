@@ -9,9 +9,8 @@ from typing import Any
 from geo_diloco.manifest import RunRules
 from geo_diloco.protocol.plan import FleetPlan, IntervalLimit, has_adaptive_budget
 from geo_diloco.protocol.status import LearnerStatus, PeerStatus
-from geo_diloco.tuning.fitting import TOLERANCE
-from geo_diloco.tuning.quality import shape_of
-from geo_diloco.tuning.sharing import is_short, own_budget
+from geo_diloco.tuning.quality import FleetShape, shape_of
+from geo_diloco.tuning.sharing import TOLERANCE, is_short, own_budget
 
 _LIMITS: dict[IntervalLimit, str] = {
     "manifest": "",
@@ -53,6 +52,9 @@ def plan_fields(status: PeerStatus) -> dict[str, Any] | None:
     budget = own_budget(rules) if has_adaptive_budget(rules) else 0
     if 0 < budget < rules.stop.tokens:
         text += f". To keep the quality, the run trains {rules.stop.tokens / budget:.2f} times one machine's tokens"
+    shape = _shape(rules, plan, learners)
+    if worth := _worth_text(rules, shape):
+        text += f". {worth[0].upper()}{worth[1:]}"
     if plan.resting:
         text += f". {len(plan.resting)} learner(s) rest, since they would not bring the end nearer"
     return {
@@ -60,10 +62,25 @@ def plan_fields(status: PeerStatus) -> dict[str, Any] | None:
         "interval_limit": limit,
         "is_saturated": is_saturated or bool(plan.resting),
         "text": text,
-        "token_factor": _token_factor(rules, plan, learners),
+        "token_factor": 1.0 if shape is None else round(shape.token_factor, 3),
         "own_budget": budget,
         "resting": sorted(plan.resting),
     }
+
+
+def worth_text(status: PeerStatus) -> str:
+    """Say what the learners of a run from scratch are worth. Empty unless the syncer has measured several."""
+    learners = [each for each in status.learners if each.connected]
+    return "" if status.plan is None else _worth_text(status.rules, _shape(status.rules, status.plan, learners))
+
+
+def _worth_text(rules: RunRules, shape: FleetShape | None) -> str:
+    if shape is None or len(shape.speeds) < 2 or not rules.is_from_scratch:
+        return ""
+    worth = f"the {len(shape.speeds)} learners are worth about {shape.worth:.1f} typical ones"
+    if has_adaptive_budget(rules):
+        return worth
+    return f"{worth}, and learn as much from the budget as one would from {1 / shape.token_factor:.0%} of it"
 
 
 def _step_text(rules: RunRules, plan: FleetPlan, learners: Sequence[LearnerStatus]) -> tuple[str, bool]:
@@ -89,15 +106,15 @@ def _step_text(rules: RunRules, plan: FleetPlan, learners: Sequence[LearnerStatu
     return step, is_split_fully
 
 
-def _token_factor(rules: RunRules, plan: FleetPlan, learners: Sequence[LearnerStatus]) -> float:
+def _shape(rules: RunRules, plan: FleetPlan, learners: Sequence[LearnerStatus]) -> FleetShape | None:
     resting = plan.resting
     working = [each for each in learners if each.step_tokens and each.step_time_us and each.peer not in resting]
     if not (rules.keeps_quality and rules.stop.tokens and working):
-        return 1.0
+        return None
     rates = [each.step_tokens / each.step_time_us for each in working]
     usual = median_low(rates)
     step_tokens = median_low(each.step_tokens for each in working)
-    return round(shape_of(rules, plan, [rate / usual for rate in rates], step_tokens).token_factor, 3)
+    return shape_of(rules, plan, [rate / usual for rate in rates], step_tokens)
 
 
 def _range_text(sizes: list[int]) -> str:

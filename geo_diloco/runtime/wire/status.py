@@ -157,7 +157,7 @@ class PlanInfo(_StatusModel):
     interval_limit: str = ""  # what keeps the interval from being shorter
     is_saturated: bool = False  # on the syncer: whether more learners would add little
     text: str = ""
-    token_factor: float = 1.0  # on a fine-tune's syncer: the tokens that its learners need, over one machine's
+    token_factor: float = 1.0  # on the syncer: the tokens that the learners need, over one machine's
     own_budget: int = 0  # one machine's tokens, if the plan lengthens that budget
     resting: list[str] = []  # the learners that would not bring the end nearer
 

@@ -6,6 +6,7 @@ from dataclasses import dataclass, replace
 
 from geo_diloco.manifest.codecs import CODECS, DEFAULT_CODEC, typical_bits
 from geo_diloco.sim.goodput.fleet import Fleet, FleetOutcome, Machine
+from geo_diloco.tuning.schedule import LOAD_MAX, shortest_interval
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -20,8 +21,6 @@ class Advice:
 
 INTERVALS = (24, 32, 48, 64, 96, 128, 192, 256, 384, 512)
 """Candidate values of H. The first is the default, for which the other default settings were tuned."""
-LINK_SHARE = 0.5
-"""Fraction of a machine's link that the run should use, leaving the rest for other traffic."""
 WORK_COVERED = 0.8
 """Fraction of the fleet's work that should come from machines whose links are fast enough."""
 
@@ -39,12 +38,12 @@ def advise(fleet: Fleet, outcome: FleetOutcome, without_volunteers: FleetOutcome
     link_s, direction, mbit = max(
         (coded.model_up_s(slowest), "up", slowest.up_mbit), (coded.model_down_s(slowest), "down", slowest.down_mbit)
     )
-    wanted = link_s / (LINK_SHARE * step_s)
+    wanted = shortest_interval(link_s, step_s)
     interval = next((h for h in INTERVALS if h >= wanted), INTERVALS[-1])
     if wanted <= INTERVALS[0]:
-        busy = f"which is less than half of {INTERVALS[0]} steps of {_short(step_s)} s, the default"
+        busy = f"which is less than {LOAD_MAX:.0%} of {INTERVALS[0]} steps of {_short(step_s)} s, the default"
     else:
-        busy = f"and with {wanted:,.0f} steps of {_short(step_s)} s it is busy half of the time"
+        busy = f"and with {wanted:,} steps of {_short(step_s)} s it is busy {LOAD_MAX:.0%} of the time"
     beyond = f"; even {INTERVALS[-1]} is not enough for it" if wanted > INTERVALS[-1] else ""
     quorum = max(1, min(without_volunteers.five_percent, round(outcome.training / 2)))
     advice = (

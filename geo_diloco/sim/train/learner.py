@@ -72,7 +72,7 @@ from geo_diloco.sim.train.world import (
     TrainingWorld,
 )
 from geo_diloco.training.checkpoint.store import LearnerCheckpoint
-from geo_diloco.training.learner.port import AdoptOrder, DiscardOrder, ResetOrder, SampleOrder
+from geo_diloco.training.learner.port import AdoptOrder, DiscardOrder, ResetOrder, RunSchedule, SampleOrder
 from geo_diloco.training.learner.reports import Report
 
 SNAPSHOT_RETRY_MS = 10
@@ -158,6 +158,7 @@ class SimLearnerProcess(TrainingProcess):
             save_every_s=SAVE_EVERY_S if self._disk.keeps_checkpoints else 0.0,
             receive=self._receive,
             progress=lambda: self.core.ledger.progress,
+            schedule=lambda: RunSchedule.of(self.core.rules, self.core.ledger.plan, self.peer),
             seed=int(self.boot[:8], 16) ^ self.world.manifest.data.seed,
         )
         self._training = TrainingLoop(self.world, start)

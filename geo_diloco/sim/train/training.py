@@ -20,7 +20,7 @@ from geo_diloco.sim.train.fleet import TrainingMachine
 from geo_diloco.sim.train.world import HOP_MS, TrainingWorld
 from geo_diloco.training.checkpoint.store import LearnerCheckpoint
 from geo_diloco.training.data.tokens import Batches, batches_for
-from geo_diloco.training.learner.port import Accept, FinishOrder, Order
+from geo_diloco.training.learner.port import Accept, FinishOrder, Order, RunSchedule
 from geo_diloco.training.learner.reports import Report, Reporter
 from geo_diloco.training.learner.step import Learner, LearnerSetup
 from geo_diloco.training.loop.builtin import inner_step, make_optimizer, training_loss
@@ -43,6 +43,8 @@ class TrainingLoopInputs:
     receive: Callable[[Report], None]
     """Receives the loop's reports, in order and `HOP_MS` later."""
     progress: Callable[[], float]
+    schedule: Callable[[], RunSchedule] = RunSchedule
+    """The planned rates. A simulated device always takes full steps."""
     seed: int = 0
     """Seed for the random choices of the learner's behaviour."""
 
@@ -229,6 +231,10 @@ class TrainingLoop(Reporter):
     @property
     def progress(self) -> float:
         return self._inputs.progress()
+
+    @property
+    def schedule(self) -> RunSchedule:
+        return self._inputs.schedule()
 
     @property
     def resume(self) -> tuple[int, int]:

@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import math
-import re
 from collections.abc import Callable
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import TYPE_CHECKING
 
 from geo_diloco import config
 from geo_diloco.common.model_names import refuse_gguf
-from geo_diloco.config.quantities import bytes_per_s
+from geo_diloco.config.manifests import template_text
+from geo_diloco.config.quantities import bytes_per_s, num_tokens
 from geo_diloco.config.validation import shown
 from geo_diloco.errors import ConfigError
 from geo_diloco.manifest import LoraSpec, RunManifest
+from geo_diloco.protocol.chain.plausibility import BATCH_FACTOR
 from geo_diloco.tools.planning.data_keys import data_keys
 from geo_diloco.tools.planning.request import RunRequest, given_with, option_flag
 
@@ -28,10 +30,11 @@ _RANGES = {
     "learning_rate": (1e-9, 10),
     "sequence_length": (2, 1 << 20),
     "lora_rank": (1, 1024),
+    "gpus": (1, BATCH_FACTOR),
 }
 _NOT_FOR_SCRIPTS = (
     *("data", "own_data", "from_scratch", "learning_rate", "device", "sequence_length"),
-    *("learners", "syncer_link", "uplink", "step_seconds"),
+    *("learners", "syncer_link", "uplink", "step_seconds", "gpus", "tokens"),
 )
 
 
@@ -39,12 +42,11 @@ _NOT_FOR_SCRIPTS = (
 class RunPlan:
     """A manifest, and what it was chosen for."""
 
-    text: str
-    """The manifest as commented TOML."""
+    manifest: RunManifest
+    """With its model resolved, which `text` only names."""
+    to_toml: Callable[[RunManifest], str]
     parameters: int = 0
     """Of a script's or a factory's model."""
-    script_manifest: RunManifest | None = None
-    """A script's run with its model resolved. `text` only names the model."""
     measures_itself: bool = False
     """Whether a factory's model has held-out figures of its own."""
     recipe: Recipe | None = None
@@ -54,7 +56,13 @@ class RunPlan:
     servers: ServerPlan | None = None
     """Present if the request has a number of learners, and the run is long enough to need a plan for them."""
 
-    def manifest(self) -> RunManifest:
+    @property
+    def text(self) -> str:
+        """The manifest as commented TOML."""
+        return self.to_toml(self.manifest)
+
+    def as_written(self) -> RunManifest:
+        """Return the manifest that `start` reads from `text`. Raises ManifestError."""
         return config.manifest_from_toml(self.text, source="init")
 
 
@@ -73,7 +81,8 @@ def check_request(request: RunRequest) -> None:
             raise ConfigError(f"{option_flag(name)} {given}: give a number from {low:g} to {high:,}")
     _model_keys(request)
     _check_fleet(request)
-    has_data = request.data or request.own_data or request.epochs or request.sequence_length
+    _tokens_of(request)
+    has_data = request.data or request.own_data or request.epochs or request.tokens or request.sequence_length
     if request.factory and not request.script and (has_data or request.describes_fleet or request.device):
         raise ConfigError(
             "--factory: your script has the data and device; of the other flags, only --learning-rate applies"
@@ -97,15 +106,10 @@ def plan_run(
     elif request.needs_recipe:
         plan = _recipe_plan(request, note, advice)
     else:
-        plan = RunPlan(text=config.manifest_template())
-    text = re.sub(r'(?m)^name = "([^"\\]*)"$', lambda line: f'name = "{distinct_name(line[1])}"', plan.text, count=1)
-    if request.private:
-        from geo_diloco.training.planning.manifest_text import with_private_admission
-
-        text = with_private_admission(text)
-    plan = replace(plan, text=text)
-    manifest = plan.manifest()  # nothing may be written that `start` would refuse
-    _check_rank(request, manifest)
+        plan = RunPlan(manifest=config.manifest_from_toml(config.manifest_template()), to_toml=template_text)
+    manifest = replace(plan.manifest, name=distinct_name(plan.manifest.name))
+    plan = replace(plan, manifest=replace(manifest, admission="token") if request.private else manifest)
+    _check_rank(request, plan.as_written())  # nothing may be written that `start` would refuse
     return plan
 
 
@@ -116,6 +120,17 @@ def mbit_of(request: RunRequest, name: str) -> float | None:
         return None if rate is None else 8 * bytes_per_s(rate) / 1e6
     except ValueError as error:
         raise ConfigError(f"{option_flag(name)}: {error}") from error
+
+
+def _tokens_of(request: RunRequest) -> int | None:
+    if request.tokens is None:
+        return None
+    if request.epochs is not None:
+        raise ConfigError("--tokens and --epochs each set the length of the run; give one of them")
+    try:
+        return num_tokens(request.tokens)
+    except ValueError as error:
+        raise ConfigError(f"--tokens: {error}") from error
 
 
 def _check_script(request: RunRequest) -> None:
@@ -137,13 +152,15 @@ def _check_script(request: RunRequest) -> None:
 def _check_fleet(request: RunRequest) -> None:
     if request.learners is not None and not 1 <= request.learners <= LEARNERS_MAX:
         raise ConfigError(f"--learners {shown(request.learners)}: wanted a number from 1 to {LEARNERS_MAX}")
+    if request.gpus and request.device == "cpu":
+        raise ConfigError("--gpus and --device cpu describe different learners; give one of them")
     mbit_of(request, "syncer_link")
     mbit_of(request, "uplink")
     if request.step_seconds is None:
         return
     if not request.describes_fleet:
         raise ConfigError(
-            "--step-seconds has no meaning without --uplink, --learners or --syncer-link; add one of them"
+            "--step-seconds has no meaning without --uplink, --learners, --gpus or --syncer-link; add one of them"
         )
     if not 0.001 <= request.step_seconds <= 3600:
         raise ConfigError(f"--step-seconds {request.step_seconds:g}: give a number from 0.001 to 3600")
@@ -184,11 +201,12 @@ def _script_plan(request: RunRequest, note: Callable[[str], None]) -> RunPlan:
     changes = {"model": model, "data": {"own": "script"}, "script": script}
     asked = config.changed_manifest(RunManifest(), changes, source="init")
 
-    from geo_diloco.training.planning.manifest_text import script_run_text
+    from geo_diloco.training.planning.manifest_text import run_name, script_run_text
     from geo_diloco.training.planning.recipe import script_recipe
 
     manifest, parameters = script_recipe(asked, note)
-    return RunPlan(text=script_run_text(manifest), parameters=parameters, script_manifest=manifest)
+    named = replace(manifest, name=run_name(manifest.model))
+    return RunPlan(manifest=named, to_toml=script_run_text, parameters=parameters)
 
 
 def _factory_plan(factory: str, learning_rate: float | None) -> RunPlan:
@@ -196,33 +214,42 @@ def _factory_plan(factory: str, learning_rate: float | None) -> RunPlan:
     from geo_diloco.training.planning.recipe import factory_recipe
 
     manifest, parameters, measures = factory_recipe(factory, learning_rate)
-    return RunPlan(text=script_manifest_text(manifest), parameters=parameters, measures_itself=measures)
+    return RunPlan(manifest=manifest, to_toml=script_manifest_text, parameters=parameters, measures_itself=measures)
 
 
 def _recipe_plan(request: RunRequest, note: Callable[[str], None], advice: DataAdvice | None) -> RunPlan:
     from geo_diloco.training.planning.presets import demo_model_config
-    from geo_diloco.training.planning.recipe import RecipeOptions, make_recipe, to_toml
+    from geo_diloco.training.planning.recipe import RecipeOptions, make_recipe
 
     changes = {"model": _model_keys(request) or {"config": demo_model_config()}, "data": data_keys(request)}
     asked = config.changed_manifest(RunManifest(), changes, source="init")
     wishes = RecipeOptions(
         epochs=request.epochs,
+        tokens=_tokens_of(request),
+        gpus=request.gpus,
         learning_rate=request.learning_rate,
         sequence_length=request.sequence_length,
         has_weights=bool(request.weight),
         own_data=request.own_data,
         learners=request.learners or 1,
     )
-    on_gpu = request.device == "cuda"
+    on_gpu = request.device == "cuda" or bool(request.gpus)
     recipe = make_recipe(asked.model, asked.data, on_gpu=on_gpu, note=note, wishes=wishes, advice=advice)
-    return _fleet_plan(recipe, request) if request.describes_fleet else RunPlan(text=to_toml(recipe), recipe=recipe)
+    return _fleet_plan(recipe, request) if request.describes_fleet else _plan_of(recipe)
+
+
+def _plan_of(recipe: Recipe) -> RunPlan:
+    from geo_diloco.training.planning.manifest_text import run_name
+    from geo_diloco.training.planning.recipe import to_toml
+
+    manifest = replace(recipe.adaptive_manifest(), name=run_name(recipe.manifest.model))
+    return RunPlan(manifest=manifest, to_toml=partial(to_toml, recipe), recipe=recipe)
 
 
 def _fleet_plan(recipe: Recipe, request: RunRequest) -> RunPlan:
     """Fit the codecs and the interval to the learners' uplinks, and then to the servers."""
     from geo_diloco.training.models.builder import run_layout
-    from geo_diloco.training.planning.capacity import ServerPlan, fit_servers
-    from geo_diloco.training.planning.recipe import fit_uplink, to_toml
+    from geo_diloco.training.planning.capacity import ServerPlan, fit_servers, fit_uplink
 
     seconds = request.step_seconds or recipe.guess_step_seconds()
     if uplink_mbit := mbit_of(request, "uplink"):
@@ -231,4 +258,4 @@ def _fleet_plan(recipe: Recipe, request: RunRequest) -> RunPlan:
     alone = ServerPlan(recipe=recipe, layout=run_layout(recipe.manifest), step_seconds=seconds, link_mbit=link_mbit)
     servers = fit_servers(alone) if request.learners and not alone.is_brief else None
     recipe = servers.recipe if servers else recipe
-    return RunPlan(text=to_toml(recipe), recipe=recipe, one_server=alone, servers=servers)
+    return replace(_plan_of(recipe), one_server=alone, servers=servers)

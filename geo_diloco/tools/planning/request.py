@@ -116,10 +116,16 @@ class RunRequest:
     test_data: str | None = field(
         default=None, metadata=_help("Rows to measure the model on. [default: 5 to 10% of the data]", "FILE")
     )
+    tokens: str | None = field(
+        default=None, metadata=_help("Exact tokens to train, by all learners together, such as 100B.", "COUNT")
+    )
+    gpus: int | None = field(
+        default=None, metadata=_help("GPUs of each learner, if the learners are sites with datacentre GPUs and links.")
+    )
 
     @property
     def describes_fleet(self) -> bool:
-        return bool(self.learners or self.syncer_link or self.uplink)
+        return bool(self.learners or self.gpus or self.syncer_link or self.uplink)
 
     @property
     def needs_recipe(self) -> bool:
@@ -127,7 +133,7 @@ class RunRequest:
         if self.script or self.factory:
             return False
         has_inputs = self.model or self.from_run or self.data or self.own_data
-        has_wishes = self.epochs or self.learning_rate or self.sequence_length or self.device
+        has_wishes = self.epochs or self.tokens or self.learning_rate or self.sequence_length or self.device
         return bool(has_inputs or has_wishes or self.describes_fleet)
 
     def changed(self, changes: Mapping[str, Any]) -> RunRequest:

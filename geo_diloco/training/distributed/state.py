@@ -40,6 +40,7 @@ class DistributedState(TrainingState):
             local=self._run_local,
             set_rate_factor=super().set_rate_factor,
             replace_beta1=super().replace_beta1,
+            replace_weight_decay=super().replace_weight_decay,
             write_buffers=super().write_buffers,
             write_shards=self._write_shards,
             restore=self._restore,
@@ -63,6 +64,9 @@ class DistributedState(TrainingState):
 
     def replace_beta1(self, old: float, new: float) -> None:
         self._calls.defer("replace_beta1", old, new)
+
+    def replace_weight_decay(self, old: float, new: float) -> None:
+        self._calls.defer("replace_weight_decay", old, new)
 
     def offload_bytes(self) -> int:
         """Return the host memory that offloading needs, for all ranks on rank 0's machine."""

@@ -9,9 +9,10 @@ from typing import Any, Protocol
 from torch import Tensor
 
 from geo_diloco.common.observability import Level
-from geo_diloco.manifest import FragmentId
+from geo_diloco.manifest import FragmentId, PeerId, RunRules
 from geo_diloco.protocol.events import Event
 from geo_diloco.protocol.messages import EvaluationRequest
+from geo_diloco.protocol.plan import FleetPlan, planned_batch_size, planned_step_tokens, planned_weight_decay
 from geo_diloco.training.checkpoint.store import WriteShards
 from geo_diloco.training.learner.replica import Merge
 
@@ -90,6 +91,21 @@ class RunSchedule:
     beta1: float | None = None
     step_tokens: int | None = None
     """`batch_size` in tokens, which may be less than a sequence."""
+    weight_decay: float | None = None
+
+    @classmethod
+    def of(cls, rules: RunRules, plan: FleetPlan | None, peer: PeerId, extensions: int = 0) -> RunSchedule:
+        """Return a learner's settings under the rules in force."""
+        return cls(
+            learning_rate=rules.inner.learning_rate,
+            stop_tokens=rules.stop.tokens,
+            extensions=extensions,
+            warmup_steps=rules.inner.warmup_steps,
+            batch_size=planned_batch_size(rules, plan, peer),
+            beta1=rules.inner.betas[0] if rules.adaptive and rules.adaptive.betas else None,
+            step_tokens=planned_step_tokens(rules, plan, peer),
+            weight_decay=planned_weight_decay(rules),
+        )
 
 
 @dataclass(frozen=True, eq=False)

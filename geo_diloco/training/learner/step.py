@@ -172,6 +172,7 @@ class Learner:
         self._metric_buffer = MetricBuffer(selected_metric(setup.manifest.script))
         self._noted_own_schedule = setup.manifest.script is not None
         self._beta1 = setup.manifest.inner.betas[0]
+        self._weight_decay = setup.manifest.inner.weight_decay
         self._sizer: StepSizer | None = None
         self._evaluate: Callable[[], bool] | None = None
         self._loss: float | None = None
@@ -748,14 +749,17 @@ class Learner:
         """Time the steps for `sizer`."""
         self._sizer = sizer
 
-    def _set_momentum(self) -> None:
-        beta1 = getattr(self._port, "schedule", RunSchedule()).beta1
-        if beta1 is not None and beta1 != self._beta1:
-            self.state.replace_beta1(self._beta1, beta1)
-            self._beta1 = beta1
+    def _set_planned_options(self) -> None:
+        planned = getattr(self._port, "schedule", RunSchedule())
+        if planned.beta1 is not None and planned.beta1 != self._beta1:
+            self.state.replace_beta1(self._beta1, planned.beta1)
+            self._beta1 = planned.beta1
+        if planned.weight_decay is not None and planned.weight_decay != self._weight_decay:
+            self.state.replace_weight_decay(self._weight_decay, planned.weight_decay)
+            self._weight_decay = planned.weight_decay
 
     def _set_rates(self) -> None:
-        self._set_momentum()
+        self._set_planned_options()
         if self._setup.sets_learning_rate:
             self.state.set_rate_factor(self._rate_factor())
         if self._noted_own_schedule or not self.state.has_own_schedule:

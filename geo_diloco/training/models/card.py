@@ -40,6 +40,7 @@ def model_card(manifest: RunManifest, folder: Path, model: Any, facts: Mapping[s
         "Base model": base and f"{_text(base)}, revision {_text(spec.revision)}",
         "Method": f"LoRA of rank {spec.lora.rank}" if spec.lora else "All weights",
         "Trained on": _amount_text(facts, unit) if is_trained else None,
+        "Context": _context_text(facts),
         "System turn": prompting.system and _cell(prompting.system),
         "Form of the prompts": prompting.form and _cell(prompting.form.replace("\n", r"\n")),
         "Untrained": _unmerged_text(facts) if is_trained else None,
@@ -104,6 +105,12 @@ def _amount_text(facts: Mapping[str, Any], unit: str) -> str | None:
         return None
     amount = f"{facts['tokens']:,} {unit}"
     return f"At most {amount}; a rollback discarded some" if facts.get("tokens_include_discarded") else amount
+
+
+def _context_text(facts: Mapping[str, Any]) -> str | None:
+    if "trained_context" not in facts:
+        return None
+    return f"{facts['trained_context']:,} tokens. It has seen no longer text, whatever length its config allows"
 
 
 def _unmerged_text(facts: Mapping[str, Any]) -> str | None:

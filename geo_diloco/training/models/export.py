@@ -142,6 +142,8 @@ def write_model(
         _write_modelfile(manifest, model, assets, folder, Prompting.of_facts(described))
     if assets is not None and (thinks := Prompting.of_facts(described).enable_thinking) is not None:
         _set_default_of_thinking(assets, folder, enable_thinking=thinks)
+    if manifest.rules().is_from_scratch and manifest.data.own != "script":
+        described["trained_context"] = manifest.data.sequence_length
     if spec.revision is not None:
         described |= {"base_model": spec.pretrained, "base_revision": spec.revision}
     if spec.factory is not None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import math
 from bisect import bisect_left
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Literal
 
@@ -16,14 +17,20 @@ from geo_diloco.manifest import CodecSpec
 from geo_diloco.numerics.fragments import Layout
 from geo_diloco.numerics.fused import ELEMENTS_MIN
 from geo_diloco.training.models.hub import is_public
-from geo_diloco.training.planning.recipe import STUDIED_INTERVAL_MAX, UPLINK_SHARE, Recipe
+from geo_diloco.training.planning.recipe import Recipe
+from geo_diloco.tuning.quality import costs_of
+from geo_diloco.tuning.schedule import LOAD_MAX, shortest_interval
 
 SERVERS_MAX = 8
 """The most servers that share the merge."""
 SERVER_CORES = 4
 """The assumed number of cores of a server."""
-LOAD_MAX = UPLINK_SHARE
-"""Plan for this share of a server's link and processor, because the costs and the step time are uncertain."""
+UPLINK_INTERVAL_MAX = 500
+"""The longest interval that is chosen for a learner's uplink, which no number of servers can relieve."""
+STUDIED_INTERVAL_MAX = 96
+"""The longest interval whose loss the quality study has measured."""
+THIN_COST = 1.3
+"""A manifest's sparse codecs send less than a plan's, and cost as much as an interval that is this much longer."""
 MEASURED_LEARNERS_MAX = 1000
 """The largest fleet that `bench syncer` has measured."""
 
@@ -116,8 +123,12 @@ class ServerPlan:
         }
         return max(shares.items(), key=lambda item: item[1])
 
+    def busy_seconds(self) -> float:
+        """Return for how long a sweep keeps that resource busy."""
+        return self.bottleneck()[1] * self.recipe.manifest.sync.interval_steps * self.step_seconds
+
     def fits(self) -> bool:
-        return self.bottleneck()[1] <= LOAD_MAX
+        return round(self.bottleneck()[1], 6) <= LOAD_MAX
 
     @property
     def is_brief(self) -> bool:
@@ -143,6 +154,10 @@ class ServerPlan:
         counts = range(1, MEASURED_LEARNERS_MAX + 1)
         return bisect_left(counts, True, key=lambda count: not self.with_learners(count).fits())
 
+    def merge_seconds(self) -> float:
+        """Return for how long a sweep keeps the busiest server's processor busy."""
+        return replace(self, link_mbit=math.inf).busy_seconds()
+
     def joining_seconds(self) -> float:
         """Return the least time in which the servers can send the model to every learner."""
         recipe = self.recipe
@@ -153,31 +168,57 @@ class ServerPlan:
         return 8 * size * recipe.learners / (self.servers * self.link_mbit * 1e6)
 
 
+def fit_uplink(recipe: Recipe, mbit: float, step_seconds: float) -> Recipe:
+    """Return the codecs and the interval with the lowest expected loss that an uplink carries.
+
+    The interval is bounded, so the result may still need more. Learners then lower their own density.
+    """
+
+    def busy_s(each: Recipe) -> float:
+        manifest = each.manifest
+        return each.mbit(manifest.codec_up, step_seconds) / mbit * manifest.sync.interval_steps * step_seconds
+
+    return _best_carried([recipe, recipe.with_sparse_codecs()], busy_s, step_seconds, UPLINK_INTERVAL_MAX)
+
+
 def fit_servers(start: ServerPlan) -> ServerPlan:
     """Return the plan with the fewest servers, and the settings with the lowest expected loss that fit them.
 
-    If nothing fits, the plan has the most servers and the settings that load them least.
+    If nothing fits, the plan has the most servers and the settings that load them least. The quality study does not
+    cover the sparse codec with LoRA or Muon, so those get more servers instead.
     """
-    plans = [replace(start, recipe=recipe).with_fewest_servers() for recipe in _lighter_recipes(start.recipe)]
-    if fitting := [plan for plan in plans if plan.fits()]:
-        return _without_costly_fallbacks(min(fitting, key=lambda plan: plan.servers))
-    return _without_costly_fallbacks(min(plans, key=lambda plan: plan.bottleneck()[1]))
+    manifest = start.recipe.manifest
+    may_thin = manifest.model.lora is None and manifest.inner.optimizer != "muon"
+    recipes = [start.recipe, start.recipe.with_sparse_codecs()] if may_thin else [start.recipe]
+
+    def fitted(plan: ServerPlan) -> ServerPlan:
+        def busy_s(recipe: Recipe) -> float:
+            return replace(plan, recipe=recipe).busy_seconds()
+
+        return replace(plan, recipe=_best_carried(recipes, busy_s, plan.step_seconds, STUDIED_INTERVAL_MAX))
+
+    plans = [fitted(replace(start, servers=count)) for count in range(1, start.servers_max + 1)]
+    return _without_costly_fallbacks(next((plan for plan in plans if plan.fits()), plans[-1]))
 
 
-def _lighter_recipes(recipe: Recipe) -> list[Recipe]:
-    """Return the recipe and its variants within the range of the quality study, lowest expected loss first.
+def _best_carried(recipes: list[Recipe], busy_s: Callable[[Recipe], float], step_seconds: float, limit: int) -> Recipe:
+    """Give each recipe the interval that the syncer would, and return the one with the lowest cost.
 
-    The sparse codec counts as a doubling of the interval, although it costs more in a short run. The study does not
-    cover that codec with LoRA or Muon.
+    If all need a longer interval than `limit` allows, return the one that comes nearest.
     """
-    manifest = recipe.manifest
-    first = manifest.sync.interval_steps
-    intervals = range(first, recipe.longest_interval(STUDIED_INTERVAL_MAX) + 1)
-    variants = [(interval, recipe.with_interval(interval)) for interval in intervals]
-    if manifest.codec_up.name != "sparse" and manifest.model.lora is None and manifest.inner.optimizer != "muon":
-        sparse = recipe.with_sparse_codecs()
-        variants += [(2 * interval, sparse.with_interval(interval)) for interval in intervals]
-    return [variant for _, variant in sorted(variants, key=lambda item: item[0])]
+    longest = recipes[0].longest_interval(limit)
+
+    def needed(recipe: Recipe) -> int:
+        return max(recipe.manifest.sync.interval_steps, shortest_interval(busy_s(recipe), step_seconds))
+
+    def cost(recipe: Recipe) -> float:
+        is_sparse = recipe.manifest.codec_up.name == "sparse"
+        sparse = costs_of(recipe.adaptive_manifest().rules()).sparse
+        return needed(recipe) * (THIN_COST * sparse.both if is_sparse else 1)
+
+    carried = [each for each in recipes if needed(each) <= longest]
+    best = min(carried, key=cost) if carried else min(recipes, key=needed)
+    return best.with_interval(min(longest, needed(best)))
 
 
 def _without_costly_fallbacks(plan: ServerPlan) -> ServerPlan:

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import json
 import os
-import re
 from collections.abc import Sequence
 
 from geo_diloco.manifest import (
     AdaptiveSpec,
     DataSpec,
+    InnerSpec,
     LoraSpec,
     ModelSpec,
     RowSpec,
@@ -29,11 +29,12 @@ _ROW_COMMENTS = {
 
 
 def manifest_text(manifest: RunManifest, heading: str, epoch_tokens: int) -> str:
+    inner = manifest.inner
     passes = "of all learners together" if manifest.data.own else epochs_text(manifest.stop.tokens / epoch_tokens)
     lines = [
         f"# {heading}",
         "# `geo-diloco init` without options writes a manifest with the other settings.",
-        _line("name", _run_name(manifest.model)),
+        *_name_lines(manifest),
         *_model_lines(manifest.model),
         *_data_lines(manifest.data, manifest.model.pretrained),
         "\n[inner]",
@@ -43,6 +44,7 @@ def manifest_text(manifest: RunManifest, heading: str, epoch_tokens: int) -> str
         _line("learning_rate", manifest.inner.learning_rate, "the peak"),
         _line("schedule", manifest.inner.schedule, "how the learning rate decays"),
         _line("betas", manifest.adaptive and manifest.adaptive.betas),
+        _line("weight_decay", None if inner.weight_decay == InnerSpec.weight_decay else inner.weight_decay),
         _line("warmup_steps", manifest.inner.warmup_steps),
         _line("final_share", manifest.inner.final_share, "last learning rate, as a share of the peak"),
         "\n[sync]",
@@ -66,11 +68,10 @@ def manifest_text(manifest: RunManifest, heading: str, epoch_tokens: int) -> str
     return "\n".join(filter(None, lines)) + "\n"
 
 
-def with_private_admission(text: str) -> str:
-    """Return the text of a manifest that admits only peers with an invite."""
-    line = _line("admission", "token", "private: only peers with an invite can read or train the run")
-    changed, count = re.subn(r'(?m)^admission = "open"$', 'admission = "token"', text, count=1)
-    return changed if count else re.sub(r"(?m)^name = .*", lambda name: f"{name[0]}\n{line}", text, count=1)
+def _name_lines(manifest: RunManifest) -> list[str]:
+    admission = None if manifest.admission == RunManifest.admission else manifest.admission
+    comment = "private: only peers with an invite can read or train the run"
+    return [_line("name", manifest.name), _line("admission", admission, comment)]
 
 
 def epochs_text(epochs: float) -> str:
@@ -81,7 +82,7 @@ def epochs_text(epochs: float) -> str:
 def script_manifest_text(manifest: RunManifest) -> str:
     """Return the manifest for a factory model that is trained by scripts."""
     lines = [
-        _line("name", manifest.name),
+        *_name_lines(manifest),
         "\n[model]",
         _line("factory", manifest.model.factory, "importable, or in the current folder, on every peer"),
         "\n[data]",
@@ -110,7 +111,7 @@ def script_manifest_text(manifest: RunManifest) -> str:
         _line("minutes", manifest.stop.minutes, "or `tokens`, which counts the samples of all learners"),
         *(_adaptive_lines(manifest.adaptive) if manifest.adaptive else ()),
     ]
-    return "\n".join(lines) + "\n"
+    return "\n".join(filter(None, lines)) + "\n"
 
 
 def script_run_text(manifest: RunManifest) -> str:
@@ -120,7 +121,7 @@ def script_run_text(manifest: RunManifest) -> str:
     tokenizer = manifest.data.tokenizer
     lines = [
         "# The learners' script sets the data, the objective, the batch size and the optimizer.",
-        _line("name", _run_name(manifest.model)),
+        *_name_lines(manifest),
         *_model_lines(manifest.model),
         *(() if tokenizer in ("bytes", manifest.model.pretrained) else ("\n[data]", _line("tokenizer", tokenizer))),
         "\n[script]",
@@ -140,7 +141,7 @@ def script_run_text(manifest: RunManifest) -> str:
     return "\n".join(filter(None, lines)) + "\n"
 
 
-def _run_name(model: ModelSpec) -> str:
+def run_name(model: ModelSpec) -> str:
     name = model.factory.partition(":")[2] if model.factory else os.path.basename(model.pretrained or "")
     return "".join(filter(str.isprintable, name)).strip()[:80] or "run"
 

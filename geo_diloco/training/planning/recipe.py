@@ -10,6 +10,7 @@ import os
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from statistics import fmean
+from typing import Literal
 from urllib.parse import unquote
 
 from geo_diloco.errors import DataError
@@ -51,28 +52,27 @@ from geo_diloco.training.planning.inspection import Inspection, SampledSource, S
 from geo_diloco.training.planning.manifest_text import MUON_RATE_FACTOR, manifest_text
 from geo_diloco.training.planning.scored_rows import has_scored_answers, with_more_held_out, with_more_measured
 from geo_diloco.training.state.muon import hidden_matrices
-from geo_diloco.tuning.fitting import fitted, job_of, manifest_plan
+from geo_diloco.tuning.fitting import fitted, job_of
 from geo_diloco.tuning.quality import adapter_rate, rank_factor
 from geo_diloco.tuning.schedule import Job
-from geo_diloco.tuning.sharing import STEPS_ENOUGH, total_steps
+from geo_diloco.tuning.sharing import STEPS_ENOUGH, manifest_plan, total_steps
 
 TOKENS_PER_PARAMETER = 20
 SMALL_PARAMETERS = 10_000_000
 MUON_PARAMETERS_MAX = 1_000_000
 """The largest model that CPUs train from scratch with Muon, whose cost grows with the width. GPUs use it for all."""
+BASE_RATE_MAX = {"adamw": 2e-3, "muon": 5e-3}
+DECAY_PER_STEP_MAX = 4e-4
+"""The largest product of Muon's rate and the weight decay. Only the high rates of small models reach it."""
 SHORT_RUN_STEPS = 1000
 SHORT_RUN_RATE_FACTOR = 5 / 3
-"""With Muon, a run of fewer steps per learner starts at a higher rate, which makes up for its decay to zero."""
-SHORT_RUN_SETTINGS = ("batch_size", "warmup_steps", "merge", "eta")
-"""What adapts in a run from scratch that is planned for one learner, and has too few steps to share."""
+"""With Muon, a run of fewer steps starts at a higher rate, which makes up for its decay to zero."""
 FRAGMENT_PARAMETERS = 1_000_000
 """A model gets one fragment for this many trained parameters, because every round has a fixed cost for each learner."""
-INTERVAL_MAX = 500
-"""The longest interval that is chosen for a learner's uplink, which no number of servers can relieve."""
-STUDIED_INTERVAL_MAX = 96
-"""The longest interval whose loss the quality study has measured."""
-UPLINK_SHARE = 0.5
-"""Plan for this share of an uplink, because both its rate and the step time are uncertain."""
+SITE_GPU_FLOPS = 3.5e14
+"""What is assumed of a site's GPU, such as an H100. `GPU_FLOPS` is that of a card at home."""
+HELD_OUT_TOKENS = 1_000_000
+"""No source of text holds out more. A measurement reads a few dozen sequences."""
 GPU_STEP_TOKENS = 8192
 MUON_SHARE = 0.1
 """A GPU step with Muon has enough tokens that the optimizer adds at most this share to the passes' operations."""
@@ -103,7 +103,7 @@ SCRIPT_INTERVAL = 32
 SCRIPT_OUTER = OuterSpec(eta=1.0, mu=0.0)
 """The settings with which a run from `init --script` begins."""
 PLAIN_OUTER = OuterSpec(eta=1.0, mu=0.0)
-"""With these, one learner's fine-tune is plain training, and a learning rate means what it does in other trainers."""
+"""With these, one learner's run is plain training, and a learning rate means what it does in other trainers."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -111,6 +111,7 @@ class RecipeOptions:
     """The settings that the user has fixed. The other settings are chosen to suit them."""
 
     epochs: float | None = None
+    tokens: int | None = None
     learning_rate: float | None = None
     sequence_length: int | None = None
     has_weights: bool = False
@@ -119,6 +120,12 @@ class RecipeOptions:
     """Each learner brings its data. A source is then only a sample to choose the settings by."""
     learners: int = 1
     """The number of learners that share the token budget."""
+    gpus: int | None = None
+    """The GPUs of a learner that is a site."""
+
+    @property
+    def fixes_budget(self) -> bool:
+        return self.epochs is not None or self.tokens is not None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -134,9 +141,10 @@ class Recipe:
     sources: Sequence[SampledSource] = ()
     example: Segments = field(default_factory=list)
     learners: int = 1
+    gpus: int | None = None
     has_own_rate: bool = False
     has_own_budget: bool = False
-    """Whether the user chose the learning rate, and the epochs."""
+    """Whether the user chose the learning rate, and the budget."""
 
     @property
     def is_fine_tune(self) -> bool:
@@ -151,10 +159,9 @@ class Recipe:
 
     def _fleet_settings(self) -> set[str]:
         """Name the settings that the run fits to its learners."""
-        if not self.is_fine_tune:
-            has_few_steps = self.learners == 1 and self.steps_per_learner < STEPS_ENOUGH
-            return set(SHORT_RUN_SETTINGS) if has_few_steps else set()
         names = set(ADAPTIVE_SECTIONS)
+        if self.manifest.inner.optimizer == "muon":  # it needs its momentum at any number of learners
+            names.remove("betas")
         if self.has_own_budget:
             names.remove("tokens")
         if self.has_own_rate:
@@ -162,8 +169,13 @@ class Recipe:
         return names
 
     @property
+    def step_tokens(self) -> int:
+        """The tokens in a full step of one learner, with all its ranks."""
+        return self.manifest.rules().tokens_per_step * (self.gpus or 1)
+
+    @property
     def steps_per_learner(self) -> int:
-        return self.manifest.stop.tokens // (self.manifest.rules().tokens_per_step * self.learners)
+        return self.manifest.stop.tokens // (self.step_tokens * self.learners)
 
     @property
     def base_bytes(self) -> int:
@@ -179,15 +191,18 @@ class Recipe:
         operations = (6 * self.parameters + 4 * frozen) * self.manifest.rules().tokens_per_step
         if self.manifest.inner.optimizer == "muon":
             operations += muon_operations(model)
-        return _rounded(max(STEP_SECONDS_MIN, operations / (GPU_FLOPS if self.on_gpu else CPU_FLOPS)), 2)
+        flops = SITE_GPU_FLOPS if self.gpus else GPU_FLOPS if self.on_gpu else CPU_FLOPS
+        return _rounded(max(STEP_SECONDS_MIN, operations / flops), 2)
 
     def guess_seconds(self, learners: int, step_seconds: float) -> float:
         """Estimate how long equal learners take to train the budget."""
-        return total_steps(self.manifest.rules()) * step_seconds / learners
+        return total_steps(self.manifest.rules()) * step_seconds / (learners * (self.gpus or 1))
 
     @property
     def smallest_step(self) -> int:
-        """The tokens of one example if sequences are packed, and else those of one sequence."""
+        """The tokens of one example if sequences are packed, and else those of one sequence. Ranks take full steps."""
+        if (self.gpus or 1) > 1:
+            return self.step_tokens
         data = self.manifest.data
         lengths = [len(example) for source in self.sources for example in source.survey.examples]
         is_packed = data.chat is not None and data.chat.packing and lengths
@@ -204,7 +219,7 @@ class Recipe:
             plan,
             learners=learners,
             num_elements=self.parameters,
-            step_s=step_seconds * plan.step_samples / rules.tokens_per_step,
+            step_s=step_seconds * plan.step_samples / self.step_tokens,
             step_tokens=plan.step_samples,
         )
         return job, plan
@@ -242,7 +257,7 @@ def make_recipe(
     wishes = wishes or RecipeOptions()
     recipe = _corpus_recipe(model, data, wishes, advice or DataAdvice(), on_gpu=on_gpu, note=note)
     recipe = replace(recipe, learners=wishes.learners, has_own_rate=wishes.learning_rate is not None)
-    recipe = replace(recipe, has_own_budget=wishes.epochs is not None)
+    recipe = replace(recipe, has_own_budget=wishes.fixes_budget, gpus=wishes.gpus)
     return _without_corpus(recipe, data) if wishes.own_data else recipe
 
 
@@ -275,6 +290,7 @@ def _corpus_recipe(
     with inspect(manifest, note, files=files, length=longest) as inspected:
         is_scored = has_scored_answers(inspected, longest)
         found = with_more_held_out(inspected) if is_scored else inspected
+        found = found if wishes.own_data else _with_less_held_out(found)
         fitted_data, tokens, wishes = _fit_data(found, longest, wishes, on_gpu=on_gpu)
         shown = max(found.sources, key=lambda source: source.files.is_chat)
         may_shorten = wishes.sequence_length is None
@@ -299,6 +315,20 @@ def _corpus_recipe(
         sources=found.sources,
         example=examples[0] if examples else [],
     )
+
+
+def _with_less_held_out(found: Inspection) -> Inspection:
+    """Lower the held-out share of a large corpus of text, as far as its smallest source allows."""
+    data = found.manifest.data
+    sizes = [each.survey.tokens for each in found.sources if not each.files.heldout]
+    share = _rounded(HELD_OUT_TOKENS / max(1, min(sizes, default=0)), 1)
+    if data.chat is not None or share >= data.heldout_share:
+        return found
+    sources = [
+        each if each.files.heldout else replace(each, survey=replace(each.survey, training_share=1 - share))
+        for each in found.sources
+    ]
+    return replace(found, manifest=replace(found.manifest, data=replace(data, heldout_share=share)), sources=sources)
 
 
 def _cut_answers(source: SampledSource, manifest: RunManifest) -> Doubt | None:
@@ -484,23 +514,26 @@ def choose_settings(
     budget = _token_budget(parameters, corpus_tokens, step_tokens, wishes, continues=continues)
     use_muon = not continues and (on_gpu or parameters <= MUON_PARAMETERS_MAX)
     if use_muon and on_gpu:
-        step_tokens = _muon_step_tokens(base.model, parameters, budget // wishes.learners)
+        step_tokens = _muon_step_tokens(base.model, parameters, budget // (wishes.learners * (wishes.gpus or 1)))
     while length > LENGTH_MIN and _is_too_long(length, corpus_tokens, base.data.heldout_share):
         length //= 2
     length = wishes.sequence_length or min(length, context_length(base.model) or length)
-    sized_for = 1 if continues else wishes.learners  # a fine-tune fits itself to its learners
-    batch = max(1, min(step_tokens, budget // (STEPS_MIN * sized_for)) // length)
+    batch = max(1, min(step_tokens, budget // STEPS_MIN) // length)
     allowed = max(MERGES_MIN, TEXT_EPOCHS_MAX * corpus_tokens // (batch * length))
     steps_min = min(STEPS_MIN, allowed) if continues else STEPS_MIN
-    run_steps = max(steps_min if wishes.epochs is None else 1, round(budget / (batch * length)))
-    steps = run_steps // sized_for
-    rate = min(2e-3, 6e-4 * (125e6 / parameters) ** (1 / 3))
+    steps = max(1 if wishes.fixes_budget else steps_min, round(budget / (batch * length)))
+    optimizer: Literal["muon", "adamw"] = "muon" if use_muon else "adamw"
+    rate = min(BASE_RATE_MAX[optimizer], 6e-4 * (125e6 / parameters) ** (1 / 3))
     if continues:
         rate = min(1e-4, rate / 6) * (batch * length / 8192) ** 0.5  # noisy small steps undo pretraining
     if use_muon:
         rate *= MUON_RATE_FACTOR * (SHORT_RUN_RATE_FACTOR if steps < SHORT_RUN_STEPS else 1)
     lora = base.model.lora
-    rate = _rounded(adapter_rate(steps, parameters) * rank_factor(lora), 2) if lora else _rounded(rate, 1)
+    if lora:
+        rate = adapter_rate(steps, parameters) * rank_factor(lora)
+    rate = wishes.learning_rate or _rounded(rate, 2 if lora or use_muon else 1)
+    decay = min(base.inner.weight_decay, _rounded(DECAY_PER_STEP_MAX / rate, 2) if use_muon else math.inf)
+    tokens = wishes.tokens or int(_rounded(steps * batch * length, 3 if wishes.fixes_budget else 2))
     decays_to_zero = use_muon or lora is not None
     interval = max(1, min(96 if on_gpu else 24, steps // MERGES_MIN))
     fragments = 4 if is_small else min(interval, max(4, math.ceil((trained or parameters) / FRAGMENT_PARAMETERS)))
@@ -509,8 +542,9 @@ def choose_settings(
         data=replace(base.data, sequence_length=length, batch_size=batch),
         inner=replace(
             base.inner,
-            optimizer="muon" if use_muon else "adamw",
-            learning_rate=wishes.learning_rate or rate,
+            optimizer=optimizer,
+            learning_rate=rate,
+            weight_decay=decay,
             warmup_steps=min(steps // 10, 100 if on_gpu else 5 if continues else 20),
             schedule="linear" if decays_to_zero else base.inner.schedule,
             final_share=0.0 if decays_to_zero else 0.5 if steps < 2000 else 0.1,
@@ -521,9 +555,9 @@ def choose_settings(
             num_fragments=min(base.sync.num_fragments, fragments),
             overlap_steps=0,
         ),
-        outer=PLAIN_OUTER if continues else base.outer,
+        outer=PLAIN_OUTER,
         codec_up_choices=fallbacks(base.codec_up),
-        stop=replace(base.stop, tokens=int(_rounded(run_steps * batch * length, 2 if wishes.epochs is None else 3))),
+        stop=replace(base.stop, tokens=tokens),
         evaluation=_choose_evaluation(base, parameters, length, budget if continues else None, on_gpu=on_gpu),
     )
 
@@ -577,6 +611,8 @@ def _token_budget(
 ) -> int:
     """Return the tokens of all learners together. With own data, each is assumed to have as much as the sample."""
     corpus_tokens *= wishes.learners if wishes.own_data else 1
+    if wishes.tokens is not None:
+        return wishes.tokens
     if wishes.epochs is not None:
         return round(wishes.epochs * corpus_tokens)
     alone = TOKENS_PER_PARAMETER * parameters
@@ -584,24 +620,10 @@ def _token_budget(
     return min(corpus_tokens * (1 if continues else 4), max(alone, fleet))
 
 
-def fit_uplink(recipe: Recipe, mbit: float, step_seconds: float) -> Recipe:
-    """Reduce traffic until it fits an uplink: by the sparse codec first, then by a longer interval.
-
-    The interval is bounded, so the result may still need more. Learners then lower their own density.
-    """
-    budget = UPLINK_SHARE * mbit
-    if recipe.mbit(recipe.manifest.codec_up, step_seconds) <= budget:
-        return recipe
-    recipe = recipe.with_sparse_codecs()
-    manifest = recipe.manifest
-    needed = math.ceil(manifest.sync.interval_steps * recipe.mbit(manifest.codec_up, step_seconds) / budget)
-    return recipe.with_interval(recipe.longest_interval(min(needed, INTERVAL_MAX)))
-
-
-def to_toml(recipe: Recipe) -> str:
-    """Return the manifest's text, with comments."""
+def to_toml(recipe: Recipe, manifest: RunManifest | None = None) -> str:
+    """Return the commented text of the recipe's manifest, or of one that was derived from it."""
     heading = f"Starting values for {recipe.parameters:,} parameters, trained on {'GPUs' if recipe.on_gpu else 'CPUs'}."
-    return manifest_text(recipe.adaptive_manifest(), heading, recipe.corpus_tokens)
+    return manifest_text(manifest or recipe.adaptive_manifest(), heading, recipe.corpus_tokens)
 
 
 def _absolute(path: str) -> str:

@@ -101,6 +101,12 @@ class TrainingState:
             if "betas" in group and isinstance(group["betas"][0], float) and group["betas"][0] == old:
                 group["betas"] = (new, *group["betas"][1:])
 
+    def replace_weight_decay(self, old: float, new: float) -> None:
+        """Change the weight decay in the groups that have the old value."""
+        for group in (group for each in self.optimizers for group in each.param_groups):
+            if group.get("weight_decay") == old:
+                group["weight_decay"] = new
+
     def offload_bytes(self) -> int:
         """Return the host memory that `offload` needs."""
         release_layers(self.model)

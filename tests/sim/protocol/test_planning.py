@@ -24,6 +24,7 @@ ADAPTIVE = AdaptiveSpec(
     batch_size=8, learning_rate=RATE, betas=(0.9, 0.95), warmup_steps=20, interval_steps=48, merge="rda", eta=1.0
 )
 LEARNER = HostPlan(step_ms=500)
+ONE_FRAGMENT = SyncSpec(interval_steps=48, num_fragments=1, overlap_steps=0)
 
 
 class PlannedRun:
@@ -91,6 +92,17 @@ def test_the_core_takes_any_valid_plan_of_its_term(changes, term_offset, is_take
     run.world.syncer().handle(PlanProposed(run.core.ledger.term + term_offset, plan))
     run.go(1)
     assert (run.plans[-1].warmup_steps == 7) == is_taken
+
+
+@pytest.mark.parametrize(("seconds", "late_steps"), [(0.1, 1), (6, 12), (16, 32)])
+def test_the_syncer_measures_how_late_updates_reach_the_learners(seconds, late_steps):
+    learner = replace(LEARNER, upload_ms=round(1000 * seconds))
+    fixed = replace(ADAPTIVE, interval_steps=None)
+    run = PlannedRun([learner] * 3, steps=10_000, adaptive=fixed, sync=ONE_FRAGMENT, num_elements=(100,))
+    run.go(250)
+    timing = run.core.fleet(run.world.syncer().local_time()).timing
+    assert timing.sweep_steps == pytest.approx(48, abs=2)
+    assert timing.late_steps == pytest.approx(late_steps, abs=2)
 
 
 def test_a_plan_names_the_syncers_link_if_all_learners_are_equally_slow():

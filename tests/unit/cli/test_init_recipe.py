@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import json
 import re
 from dataclasses import replace
 from pathlib import Path
@@ -15,12 +16,14 @@ from geo_diloco.cli.fleet_text import assumed_links, time_lines
 from geo_diloco.config import load_manifest, manifest_from_toml
 from geo_diloco.errors import UserError
 from geo_diloco.manifest import DataSpec, ModelSpec, RunManifest, StopSpec
+from geo_diloco.protocol.plan import rules_with_plan
 from geo_diloco.training.data.tokens import batches_for
 from geo_diloco.training.models.builder import build_model
 from geo_diloco.training.models.pretrained import prepare_model
 from geo_diloco.training.planning.presets import demo_model_config
 from geo_diloco.training.planning.recipe import Recipe, RecipeOptions, choose_settings, make_recipe, to_toml
-from geo_diloco.tuning.fitting import fitted, manifest_plan
+from geo_diloco.tuning.fitting import fitted
+from geo_diloco.tuning.sharing import manifest_plan
 from tests.support.model_folders import save_folder
 
 CORPUS = 'my "corpus" \U0001f30a.txt'
@@ -55,22 +58,50 @@ def test_only_private_runs_need_an_invite(flags):
     assert init(*flags, "--private")[0].admission == "token"
 
 
-def test_every_run_may_change_its_codecs_and_a_fine_tune_its_steps():
-    from_scratch = init("--data", CORPUS, "--epochs", "20")[0].adaptive
-    assert set(from_scratch.names()) == {"interval_steps", "codec_up", "codec_down"}
+def test_every_run_may_change_its_codecs_and_its_steps_but_muon_keeps_its_momentum():
     fine_tune = init("--model", "tiny", "--data", CORPUS)[0].adaptive
-    assert {"interval_steps", "batch_size"} <= set(fine_tune.names())
+    assert {"interval_steps", "batch_size", "betas", "tokens"} <= set(fine_tune.names())
     assert (fine_tune.codec_up, fine_tune.codec_down) == ("int4", "int4")
+    from_scratch = init("--data", CORPUS, "--epochs", "20")[0].adaptive
+    assert set(fine_tune.names()) - set(from_scratch.names()) == {"betas", "tokens"}
 
 
-def test_a_short_run_from_scratch_fits_its_learners_unless_it_was_planned_for_them():
-    rules = init("--data", CORPUS)[0].rules()
-    alone = manifest_plan(rules)
-    assert fitted(rules, {"one": 1.0}, alone, is_sticky=False) == alone
+@pytest.mark.parametrize("flags", [(), ("--learners", "4"), ("--model", "tiny", "--from-scratch")])
+def test_a_run_from_scratch_is_plain_training_alone_and_fits_its_learners(flags):
+    rules = init("--data", CORPUS, *flags)[0].rules()
+    alone = fitted(rules, {"one": 1.0}, manifest_plan(rules), is_sticky=False)
+    assert rules_with_plan(rules, alone) == rules
+    assert (rules.is_from_scratch, rules.outer.eta, rules.outer.mu) == (True, 1.0, 0.0)
     plan = fitted(rules, dict.fromkeys("abcd", 1.0), alone, is_sticky=False)
-    assert plan.batch_size == rules.adaptive.batch_size // 4
-    assert (plan.merge, plan.eta, plan.learning_rate) == ("mean", 0.871, alone.learning_rate)
-    assert init("--data", CORPUS, "--learners", "4")[0].adaptive.is_links_only
+    assert (plan.merge, plan.batch_size) == ("mean", rules.adaptive.batch_size // 4)
+    assert 0.3 < plan.mu < 0.5
+
+
+def test_sites_are_planned_by_their_gpus_and_a_budget_in_tokens():
+    config = json.loads(Path("tiny/config.json").read_text())
+    large = {"hidden_size": 2048, "intermediate_size": 8192, "num_hidden_layers": 16, "max_position_embeddings": 8192}
+    heads = {"num_attention_heads": 32, "num_key_value_heads": 8, "head_dim": 64, "vocab_size": 128_256}
+    Path("tiny/config.json").write_text(json.dumps(config | large | heads | {"tie_word_embeddings": True}))
+    with open("tokens.bin", "wb") as tokens:
+        tokens.truncate(2 * 10**9)
+    job = "--model", "tiny", "--from-scratch", "--data", "tokens.bin", "--token-dtype", "uint16", "--learners", "3"
+    manifest, said = init(*job, "--gpus", "8", "--tokens", "100B")
+    assert (manifest.stop.tokens, manifest.adaptive.tokens, manifest.data.heldout_share) == (10**11, None, 0.001)
+    assert "a guessed 1.5 s per step" in said and "context of 1,024 tokens" in said and "--parallel fsdp" in said
+    interval, each = map(float, re.search(r"merge every (\d+) steps. Each sends ([\d.]+)", said).groups())
+    assert each == pytest.approx(1236 * 3.7 / (interval * 1.5), rel=0.01)
+    assert float(re.search(r"syncer's site receives ([\d.]+)", said)[1]) == pytest.approx(3 * each, rel=0.01)
+    assert float(re.search(r"uses one, it sends ([\d.]+)", said)[1]) == pytest.approx(6 * each, rel=0.01)
+    assert 2.5 < float(re.search(r"about ([\d.]+) times as soon", said)[1]) < 3
+    remedy = re.search(r"`(--tokens \S+)` makes up", said)[1].split()
+    assert 1.05e11 < init(*job, "--gpus", "8", *remedy)[0].stop.tokens < 1.2e11
+
+
+@pytest.mark.parametrize(
+    ("text", "tokens"), [("500k", 500_000), ("1.5b", 15 * 10**8), ("2e9", 2 * 10**9), ("1_001", 1001)]
+)
+def test_a_budget_in_tokens_is_exact(text, tokens):
+    assert init("--device", "cpu", "--tokens", text)[0].stop.tokens == tokens
 
 
 def test_either_flag_works_alone_and_no_weights_are_read() -> None:
@@ -84,31 +115,30 @@ def test_either_flag_works_alone_and_no_weights_are_read() -> None:
     assert init("--data", CORPUS)[0].data.tokenizer == "bytes"
 
 
-def test_a_thinner_uplink_changes_the_codec_and_then_the_interval() -> None:
+def test_a_thinner_uplink_changes_the_interval_and_then_the_codec() -> None:
     (fast, _), (thin, _), (thinner, said) = (
         init("--device", "cpu", "--uplink", rate) for rate in ("5mbit", "500kbit", "100kbit")
     )
     assert fast == init("--device", "cpu")[0]
-    sync = replace(fast.sync, merge_embeddings="rda")
-    assert (thin.codec_up.name, thin.codec_down.name, thin.sync) == ("sparse", "sparse", sync)
     assert [each.name for each in fast.codec_up_choices] == ["sparse"] * 6
-    assert thin.outer.eta > fast.outer.eta and thin.codec_up_choices
-    assert thinner.sync.interval_steps > thin.sync.interval_steps
-    assert "needs 0.05 Mbit/s up" in said and "warning" not in said
+    assert (thin.codec_up.name, thin.sync.interval_steps) == ("int4", 45)
+    assert (thinner.codec_up.name, thinner.codec_down.name) == ("sparse", "sparse")
+    assert thinner.sync.merge_embeddings == "rda" and thinner.codec_up_choices
+    assert "needs 0.07 Mbit/s up" in said and "warning" not in said
     assert "warning: that exceeds 0.1 Mbit/s" in init("--uplink", "100kbit", "--step-seconds", "0.001")[1]
 
 
 def test_the_relays_traffic_is_that_of_both_directions_for_every_learner() -> None:
-    _, said = init("--device", "cpu", "--learners", "4", "--step-seconds", "0.1", "--epochs", "50")
-    up, down = re.search(r"needs ([\d.]+) Mbit/s up and ([\d.]+) down", said).groups()
-    each, total = re.search(r"about ([\d.]+) GB an hour for one learner, and ([\d.]+) GB for 4", said).groups()
-    assert float(each) == pytest.approx((float(up) + float(down)) * 3600 / 8000, rel=0.1)
-    assert float(total) == pytest.approx(4 * float(each), rel=0.1)
+    _, said = init("--device", "cpu", "--learners", "4", "--step-seconds", "0.1", "--epochs", "100")
+    up, down = re.search(r"Each sends ([\d.]+) Mbit/s and receives ([\d.]+)", said).groups()
+    rate, hourly = re.search(r"it sends ([\d.]+) Mbit/s: about ([\d.]+) GB an hour", said).groups()
+    assert float(rate) == pytest.approx(4 * (float(up) + float(down)), rel=0.1)
+    assert float(hourly) == pytest.approx(float(rate) * 3600 / 8000, rel=0.1)
 
 
 def test_the_relays_traffic_counts_the_shorter_interval_of_a_fleet() -> None:
     manifest, said = init("--model", "tiny", "--data", CORPUS, "--step-seconds", "100", "--uplink", "9gbit")
-    total = re.search(r"8 learners merge more often, .* about ([\d.]+) MB", said)[1]
+    total = re.search(r"and ([\d.]+) MB in the whole run", said)[1]
     parameters = int(re.search(r"([\d,]+) (trained )?parameters", said)[1].replace(",", ""))
     merges_alone = manifest.stop.tokens / manifest.rules().tokens_per_step / manifest.sync.interval_steps
     assert float(total) * 1e6 > 2 * merges_alone * 2 * 0.47 * parameters > 0
@@ -127,10 +157,10 @@ def test_each_fleet_flag_works_alone() -> None:
     plain, said = init("--device", "cpu")
     assert "server" not in said
     assert init("--device", "cpu", "--learners", "1")[0] == plain
-    manifest, said = init("--device", "cpu", "--syncer-link", "10mbit")
+    manifest, said = init("--device", "cpu", "--syncer-link", "7.14mbit")
     assert manifest == plain and "carries 7 learners; 4 servers carry 21." in said and "bottleneck: egress" in said
     _, said = init("--device", "cpu", "--learners", "4", "--step-seconds", "0.1")
-    assert "4 learners needs 1 server" in said and "needs a link of 3mbit" in said and "warning" not in said
+    assert "4 learners needs 1 server" in said and "needs a link of 2mbit" in said and "warning" not in said
     assert "join invite.txt --no-train --host 0.0.0.0 --announce HOST" in said
 
 
@@ -138,7 +168,7 @@ def test_the_servers_never_undo_what_the_uplink_needs() -> None:
     fleet = ("--device", "cpu", "--learners", "2", "--uplink", "100kbit")
     thin, _ = init(*fleet, "--syncer-link", "1gbit")
     assert thin.codec_up.name == "sparse" and thin.sync.interval_steps > 24
-    thinner, said = init(*fleet, "--syncer-link", "140kbit")
+    thinner, said = init(*fleet, "--syncer-link", "100kbit")
     assert thinner.codec_up == thin.codec_up and thinner.sync.interval_steps > thin.sync.interval_steps
     assert "needs 2 servers" in said
 
@@ -183,6 +213,13 @@ def test_an_ambiguous_column_names_the_flag_that_settles_it() -> None:
         (["--uplink", "5"], "--uplink: '5' is not"),
         (["--step-seconds", "1"], "without --uplink"),
         (["--learners", "0"], "--learners 0: .* from 1 to 10000"),
+        (["--tokens", "100GB"], "--tokens: '100GB' is not a number of tokens"),
+        (["--tokens", "0"], "--tokens: '0' is not"),
+        (["--tokens", "9e99"], "from 1 to 100T"),
+        (["--tokens", "1M", "--epochs", "2"], "give one of them"),
+        (["--tokens", "1M", "--factory", "a:b"], "only --learning-rate applies"),
+        (["--gpus", "0"], "--gpus 0: .* from 1 to 64"),
+        (["--gpus", "8", "--device", "cpu"], "give one of them"),
         (["--learners", "-4"], "--learners -4"),
         (["--learners", "9" * 400], "from 1 to 10000"),
         (["--syncer-link", "100"], "--syncer-link: '100' is not a rate"),
@@ -232,13 +269,17 @@ def test_a_large_model_gets_muon_only_from_scratch_on_gpus(on_gpu: bool, from_sc
     assert choose_settings(RunManifest(model=model), 135_000_000, 10**10, on_gpu=on_gpu).inner.optimizer == optimizer
 
 
-@pytest.mark.parametrize(("learners", "rate"), [(1, 6e-3), (8, 1e-2)])
-def test_muon_decays_linearly_to_zero_from_a_higher_peak_in_short_runs(learners: int, rate: float) -> None:
+@pytest.mark.parametrize(
+    ("parameters", "tokens", "rate", "decay"),
+    [(200_000, 4_000_000, 1.5e-2, 0.027), (200_000, 500_000, 2.5e-2, 0.016), (10**6, 10**8, 9e-3, 0.044)],
+)
+def test_muon_decays_linearly_to_zero_from_a_higher_peak_in_short_runs(parameters, tokens, rate, decay) -> None:
     base = RunManifest(model=ModelSpec(config=demo_model_config()))
-    chosen = choose_settings(base, 200_000, 4_000_000, on_gpu=False, wishes=RecipeOptions(epochs=1, learners=learners))
+    chosen = choose_settings(base, parameters, tokens, on_gpu=False, wishes=RecipeOptions(epochs=1, learners=8))
     text = to_toml(Recipe(manifest=chosen, parameters=200_000, corpus_bytes=1, corpus_tokens=1, on_gpu=False))
     inner = manifest_from_toml(text).inner
     assert (inner.optimizer, inner.schedule, inner.final_share, inner.learning_rate) == ("muon", "linear", 0.0, rate)
+    assert inner.weight_decay == decay
 
 
 def test_the_built_in_corpus_can_be_named():

@@ -9,7 +9,8 @@ import pytest
 
 from geo_diloco import found
 from geo_diloco.cli import init, start
-from geo_diloco.config import load_manifest, manifest_template
+from geo_diloco.config import load_manifest
+from geo_diloco.config.manifests import template_text
 from geo_diloco.errors import DirectoryError, RunDirError
 from geo_diloco.manifest import LoraSpec
 from geo_diloco.node.folder.evaluators import EVALUATORS_FILE
@@ -95,6 +96,6 @@ def test_a_run_from_a_private_run_is_private(admission, monkeypatch):
     earlier = folder(Path("earlier"))
     RunDir(earlier).manifest.write_bytes(replace(MANIFEST, admission=admission).canonical_bytes())
     monkeypatch.setattr(init, "_model_of_run", lambda *_: Path("model"))
-    monkeypatch.setattr(plan, "_recipe_plan", lambda *_: plan.RunPlan(text=manifest_template()))
+    monkeypatch.setattr(plan, "_recipe_plan", lambda *_: plan.RunPlan(manifest=MANIFEST, to_toml=template_text))
     init.init(from_run="earlier", device="cpu")
     assert load_manifest(Path("run.toml")).admission == admission

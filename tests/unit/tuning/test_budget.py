@@ -8,6 +8,7 @@ from geo_diloco.config import manifest_from_toml
 from geo_diloco.protocol.amendments import Changes, rules_after
 from geo_diloco.protocol.plan import planned_batch_size, planned_step_tokens, rules_with_plan
 from geo_diloco.protocol.syncer.fleet import FleetView, LearnerView
+from geo_diloco.protocol.syncer.timing import ON_TIME, MergeTiming
 from geo_diloco.tuning.quality import FACTOR_MAX, adapter_rate
 from geo_diloco.tuning.tuner import REVIEW_MS, _TermTuner
 
@@ -38,6 +39,7 @@ class Fleet:
         self.manifest_rules = rules or manifest_from_toml(TEXT).rules()
         self.smallest_step = smallest_step
         self.plan = None
+        self.timing = ON_TIME
         self.commits = 0
         self.merged = 0
         self.now = 0
@@ -84,6 +86,7 @@ class Fleet:
             merge_ms=0,
             update_share=1.0,
             num_servers=1,
+            timing=self.timing,
         )
 
     def review(self, count):
@@ -129,6 +132,32 @@ def test_steps_that_cannot_be_split_cost_more_tokens():
     for each in (fine, coarse):
         each.train()
     assert coarse.rules.stop.tokens > 1.2 * fine.rules.stop.tokens
+
+
+@pytest.mark.parametrize(("late_share", "mu", "is_longer"), [(0.5, 0.5, False), (0.875, 0.125, True), (1.0, 0.0, True)])
+def test_late_merges_lower_the_momentum_and_lengthen_the_budget_while_they_last(late_share, mu, is_longer):
+    fleet = Fleet([1] * 4)
+    fleet.train()
+    calm = fleet.rules
+    sweep = fleet.plan.interval_steps
+    fleet.timing = MergeTiming(sweep, late_share * sweep)
+    fleet.train()
+    assert fleet.rules.outer.mu == mu
+    assert (fleet.rules.stop.tokens > calm.stop.tokens) == is_longer
+    fleet.timing = ON_TIME
+    fleet.train()
+    assert fleet.rules.outer == calm.outer
+    assert fleet.rules.stop.tokens == pytest.approx(calm.stop.tokens, abs=1)
+
+
+def test_a_delay_that_varies_a_little_changes_no_plan():
+    fleet = Fleet([1] * 4)
+    fleet.timing = MergeTiming(16, 14)
+    fleet.train()
+    before = fleet.plan
+    fleet.timing = MergeTiming(16, 14.8)
+    fleet.train()
+    assert fleet.plan == before
 
 
 def test_a_new_fleet_changes_only_the_rest_of_the_budget():

@@ -6,10 +6,11 @@ import pytest
 
 from geo_diloco.protocol.plan import rules_with_plan
 from geo_diloco.protocol.syncer.fleet import FleetView, LearnerView
-from geo_diloco.tuning.fitting import fitted, job_of, manifest_plan
+from geo_diloco.tuning.fitting import fitted, job_of
 from geo_diloco.tuning.links import FleetLinks
 from geo_diloco.tuning.schedule import best_schedule
-from geo_diloco.tuning.sharing import is_settling
+from geo_diloco.tuning.scripts import is_settling
+from geo_diloco.tuning.sharing import manifest_plan
 from geo_diloco.tuning.tuner import _TermTuner
 from tests.support.script_runs import script_manifest
 

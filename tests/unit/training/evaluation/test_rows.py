@@ -75,7 +75,7 @@ def test_short_answers_get_more_held_out_rows_and_the_rate_follows_the_rank(tmp_
     def recipe(answer, rank):
         data = write_chats(tmp_path / "rows.jsonl", [turns(f"the {number}", answer) for number in range(600)])
         plan = plan_run(RunRequest(model=model, data=[str(data)], lora_rank=rank, epochs=0.5))
-        return plan.manifest(), plan.recipe.parameters
+        return plan.as_written(), plan.recipe.parameters
 
     short, parameters = recipe("red", 16)
     long, more_parameters = recipe("red " * 40, 64)

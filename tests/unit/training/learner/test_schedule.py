@@ -105,3 +105,14 @@ def test_the_planned_momentum_spares_a_scripts_own():
     script.train(2)
     own, planned = (script.optimizer.param_groups[each]["betas"] for each in (0, -1))
     assert own == (0.8, 0.99) and planned == pytest.approx((0.81, 0.999))
+
+
+def test_the_planned_weight_decay_spares_the_groups_that_have_another():
+    script = Script()
+    script.optimizer.param_groups[0]["weight_decay"] = 0.0
+    script.optimizer.param_groups[-1]["weight_decay"] = make_manifest().inner.weight_decay
+    script.join()
+    for decay in (0.05, 0.07):
+        script.port.schedule = RunSchedule(weight_decay=decay)
+        script.train(2)
+        assert [script.optimizer.param_groups[each]["weight_decay"] for each in (0, -1)] == [0.0, decay]

@@ -10,8 +10,8 @@ import pytest
 from geo_diloco.config import manifest_from_toml
 from geo_diloco.manifest import LoraSpec, ModelSpec, RunManifest
 from geo_diloco.training.planning import capacity
-from geo_diloco.training.planning.capacity import MergeCost, ServerPlan, fit_servers
-from geo_diloco.training.planning.recipe import Recipe, RecipeOptions, choose_settings, fit_uplink, to_toml
+from geo_diloco.training.planning.capacity import MergeCost, ServerPlan, fit_servers, fit_uplink
+from geo_diloco.training.planning.recipe import Recipe, RecipeOptions, choose_settings, to_toml
 
 B, M = 10**9, 10**6
 
@@ -51,17 +51,17 @@ def test_the_load_of_one_and_of_four_servers():
 
 
 def test_fifty_volunteers_with_a_billion_parameters_need_the_sparse_codec_or_three_servers():
-    plan = start(B, 50, 1000, 1.6)
+    plan = start(B, 50, 700, 1.6)
     assert chosen(plan.with_fewest_servers()) == (3, "int4", 96)
     assert chosen(fit_servers(plan)) == (1, "sparse", 96)
-    thin = replace(plan, recipe=fit_uplink(plan.recipe, 20, 1.6))
+    thin = replace(plan, recipe=fit_uplink(plan.recipe, 14, 1.6))
     assert fit_servers(thin).recipe == fit_servers(plan).recipe
     assert fit_servers(thin).load().egress_mbit == pytest.approx(300, rel=0.05)
 
 
 def test_six_datacentres_with_eight_billion_parameters_are_limited_by_the_processor():
-    plan = start(8 * B, 6, 2000, 2.0)
-    assert plan.load().ingress_mbit == pytest.approx(925) and plan.bottleneck()[0] == "processor"
+    plan = start(8 * B, 6, 2800, 1.4)
+    assert plan.load().ingress_mbit == pytest.approx(925 / 0.7) and plan.bottleneck()[0] == "processor"
     assert chosen(fit_servers(plan)) == (2, "sparse", 96) and fit_servers(plan).fits()
 
 
@@ -83,17 +83,17 @@ def test_four_learners_with_lora_change_nothing():
 
 
 def test_lora_gets_more_servers_instead_of_the_sparse_codec():
-    assert chosen(fit_servers(start(140 * M, 40, 50, 0.15, adapters=5 * M))) == (3, "int4", 96)
+    assert chosen(fit_servers(start(140 * M, 40, 35, 0.15, adapters=5 * M))) == (3, "int4", 96)
 
 
 def test_a_slower_link_raises_the_interval_then_changes_the_codec_then_adds_servers():
-    links = (400, 250, 100, 30, 15)
+    links = [each / 1.4 for each in (400, 250, 100, 30, 15)]
     plans = [chosen(fit_servers(start(135 * M, 8, link, 1.0, on_gpu=False))) for link in links]
     assert plans == [(1, "int4", 24), (1, "int4", 32), (1, "sparse", 24), (1, "sparse", 69), (2, "sparse", 78)]
 
 
 def test_fallbacks_that_would_overload_the_servers_are_left_out():
-    plan = fit_servers(start(B, 16, 1000, 1.6))
+    plan = fit_servers(start(B, 16, 1000, 1.6 / 1.4))
     assert chosen(plan) == (1, "int4", 96)
     assert [1 / each.density for each in plan.recipe.manifest.codec_up_choices] == [4, 8, 16, 32, 64]
 
