@@ -97,6 +97,8 @@ class Job:
     """Whether the job is judged by exact answers, and not by the loss."""
     pace: float
     """How many emulated devices this machine can compute for. It sets the speed of the emulation's clock."""
+    has_exact_budget: bool = False
+    """Whether its `--epochs` hold for a fleet too."""
     layers: int | None = None
     sequence_length: int | None = None
     batch_size: int | None = None

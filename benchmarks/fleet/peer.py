@@ -61,7 +61,8 @@ class Device:
     _tokens: int = 0
 
     def clock(self) -> float:
-        return self._tokens * self._seconds_per_token
+        """An unpaced device is the host's processor."""
+        return self._tokens * self._seconds_per_token if self._seconds_per_token else time.thread_time()
 
     def wait(self, module: torch.nn.Module, inputs: tuple[Any, ...]) -> None:
         is_training_pass = module.training and torch.is_grad_enabled() and inputs and type(inputs[0]) is torch.Tensor
@@ -169,6 +170,8 @@ class Variation:
         tokens = job.steps * data.batch_size * data.sequence_length if job.steps else manifest.stop.tokens
         values = {"batch_size": data.batch_size, "learning_rate": inner.learning_rate, "tokens": tokens}
         adaptive = {name: value for name, value in values.items() if hasattr(manifest.adaptive, name)}
+        if job.has_exact_budget:
+            del adaptive["tokens"]
         return replace(
             manifest,
             model=replace(manifest.model, seed=self.seed, lora=lora),

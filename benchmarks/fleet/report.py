@@ -24,6 +24,7 @@ _REMARKS = {
     "sleep": (0, "asleep for {:g} s"),
     "slow": (1, "one {:g} times as slow"),
     "late": (0, "one joins at the half"),
+    "unpaced": (0, "on an overloaded host"),
 }
 """Each setting's usual value, and how to name another."""
 
@@ -36,7 +37,9 @@ def newest_version(results: list[Result]) -> str:
 
 def label_of(result: Result, version: str) -> str:
     settings = {"version": (version, "version {}")} | _REMARKS
-    remarks = (text.format(result[name]) for name, (usual, text) in settings.items() if result[name] != usual)
+    remarks = (
+        text.format(result[name]) for name, (usual, text) in settings.items() if result.get(name, usual) != usual
+    )
     return ", ".join([str(result["learners"]), *remarks])
 
 
@@ -55,6 +58,8 @@ def row_of(label: str, runs: list[Result], alone: list[Result]) -> list[str]:
     speed_up = " to ".join(dict.fromkeys(f"{each:.1f}" for each in (speed_ups[0], speed_ups[-1])))
     cells = [job, label, str(len(runs)), quality, "" if runs is alone else difference]
     cells += [f"{mean_of(runs, 'token_factor'):.2f}", f"{mean_of(runs, 'seconds'):,.0f}"]
+    if runs[0].get("unpaced"):
+        return [*cells[:-1], "", ""]
     return [*cells, speed_up if runs[0]["learners"] > 1 else ""]
 
 

@@ -64,6 +64,8 @@ class Arm:
     """How many times as slow as the others the last member is."""
     late: float = 0.0
     """If 1, the last member begins at the half of the run."""
+    unpaced: float = 0.0
+    """If 1, devices and links are as fast as the host can make them, which overloads it. Times then mean little."""
 
     @classmethod
     def parse(cls, text: str) -> Arm:
@@ -199,9 +201,10 @@ def train(peers: Peers, job: Job, arm: Arm, root: Path) -> dict[str, Any]:
     folder = RunDir(next((home / "owner").glob("geo_diloco/runs/*/key.pem")).parent)
     manifest = read_manifest(folder)
     seconds_per_token = STEP_S / manifest.rules().tokens_per_step
-    if not is_alone:
+    is_paced = not (is_alone or arm.unpaced)
+    if is_paced:
         shape_links(peers, arm, folder)
-    (home / "pace").write_text(str(0.0 if is_alone else seconds_per_token / peers.speed))
+    (home / "pace").write_text(str(seconds_per_token / peers.speed if is_paced else 0.0))
     (home / "pace").rename(home / "go")
     began_at = time.monotonic()
     bring_mishaps(peers, arm, owner, manifest.stop.tokens)
