@@ -107,17 +107,17 @@ def time_lines(
     lines = [f"time at best: {', '.join(times)} learners, at {origin}{seconds:g} s per step."]
     if recipe.guess_seconds(1, seconds) < ALONE_SECONDS_MAX:
         lines.append("One machine would do: this run is over about as soon as others have joined it.")
-    factor = estimates[expected].token_factor
+    factor = estimates[expected].token_factor / estimates[1].token_factor
     if not recipe.is_fine_tune:
-        worth = expected * estimates[1].token_factor / factor
-        lines.append(f"worth: {expected:,} learners reach a given loss about {worth:.1f} times as soon as one.")
+        worth = f"worth: {expected:,} learners reach a given loss about {expected / factor:.1f} times as soon as one."
+        lines.append(worth if recipe.learners > 1 else f"{worth} Give --learners for another number.")
     fleet = f"{expected:,} learners"
     budget = recipe.manifest.stop.tokens
     if counts_tokens:
         lines += _shortfall_lines(fleet, factor, f"--tokens {tokens_text(budget * factor)}")
     elif recipe.has_own_budget:
         lines += shortfall_lines(fleet, budget / recipe.corpus_tokens, factor)
-    elif factor > FACTOR_MAX:
+    elif estimates[expected].token_factor > FACTOR_MAX:
         lines.append(f"The run is too short for {expected:,} learners on such links, so some of them would rest.")
     relayed = round(estimates[most].merges)
     direct = round(_estimate(recipe, seconds, replace(links, learners=most, has_cache=False)).merges)
@@ -138,8 +138,8 @@ def _shortfall_lines(fleet: str, factor: float, remedy: str) -> list[str]:
     if factor < _SHORTFALL_MIN:
         return []
     return [
-        f"note: {fleet} are likely to learn only as much from this budget as one machine does from {1 / factor:.0%} "
-        f"of it. `{remedy}` makes up for that."
+        f"note: {fleet} are likely to learn only as much from this budget as one does from {1 / factor:.0%} of it. "
+        f"To match one on the whole of this budget, they need `{remedy}`."
     ]
 
 
@@ -183,7 +183,8 @@ def _rate_lines(recipe: Recipe, seconds: float, links: FleetLinks, learners: int
     return [
         f"links: {learners:,} learners merge every {_count(fleet.interval_steps, 'step')}. Each sends {_rate(up)} and "
         f"receives {_rate(down)}.",
-        f"  The syncer's site receives {_rate(learners * up)}, and sends {_rate(learners * down)} without a relay.",
+        f"  The syncer's site receives {_rate(learners * up)}, and sends {_rate(learners * down)}, or "
+        f"{_rate(down)} through a relay.",
         f"relay: if the run uses one, it sends {_rate(relayed)}: about {hourly} an hour, and "
         f"{size_text(round(fleet.relayed_bytes))} in the whole run.",
         "  On slower links, or under the relay's limit (`bootstrap --max-up`), the run merges less often.",

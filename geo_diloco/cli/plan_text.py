@@ -89,9 +89,10 @@ def _summary_lines(recipe: Recipe, *, private: bool) -> list[str]:
 def _context_lines(recipe: Recipe) -> list[str]:
     length = recipe.manifest.data.sequence_length
     allowed = context_length(recipe.manifest.model) or 0
-    if recipe.is_fine_tune or not recipe.on_gpu or length >= allowed:
+    if recipe.is_fine_tune or not recipe.on_gpu:
         return []
-    return [f"  the model learns a context of {length:,} tokens; --sequence-length raises that, up to {allowed:,}"]
+    remedy = f"; --sequence-length raises that, up to {allowed:,}" if length < allowed else ""
+    return [f"  the model learns a context of {length:,} tokens{remedy}"]
 
 
 def _is_served(manifest: RunManifest) -> bool:

@@ -86,11 +86,6 @@ class FleetShape:
         """The time to that quality, over that of one machine with a speed of 1."""
         return self.token_factor / sum(self.speeds)
 
-    @property
-    def worth(self) -> float:
-        """How many times as soon as one machine with a speed of 1 the fleet reaches that machine's quality."""
-        return 1 / self.duration
-
     def with_speeds(self, speeds: Sequence[float]) -> FleetShape:
         """Return the shape of other learners, if steps and sweeps take as long as they do now."""
         growth = sum(speeds) / sum(self.speeds)

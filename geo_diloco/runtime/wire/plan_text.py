@@ -77,7 +77,9 @@ def worth_text(status: PeerStatus) -> str:
 def _worth_text(rules: RunRules, shape: FleetShape | None) -> str:
     if shape is None or len(shape.speeds) < 2 or not rules.is_from_scratch:
         return ""
-    worth = f"the {len(shape.speeds)} learners are worth about {shape.worth:.1f} typical ones"
+    count = len(shape.speeds)
+    speed_up = count / shape.token_factor
+    worth = f"the {count} learners reach a given loss about {speed_up:.1f} times as soon as an average one"
     if has_adaptive_budget(rules):
         return worth
     return f"{worth}, and learn as much from the budget as one would from {1 / shape.token_factor:.0%} of it"

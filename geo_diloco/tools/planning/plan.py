@@ -235,6 +235,11 @@ def _recipe_plan(request: RunRequest, note: Callable[[str], None], advice: DataA
     )
     on_gpu = request.device == "cuda" or bool(request.gpus)
     recipe = make_recipe(asked.model, asked.data, on_gpu=on_gpu, note=note, wishes=wishes, advice=advice)
+    if wishes.tokens is not None and not recipe.steps_per_learner:
+        raise ConfigError(
+            f"--tokens {request.tokens}: that is less than one step of each learner",
+            remedy="give the whole count, or add a unit, as in 20M or 100B",
+        )
     return _fleet_plan(recipe, request) if request.describes_fleet else _plan_of(recipe)
 
 

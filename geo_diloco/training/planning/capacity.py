@@ -29,6 +29,8 @@ UPLINK_INTERVAL_MAX = 500
 """The longest interval that is chosen for a learner's uplink, which no number of servers can relieve."""
 STUDIED_INTERVAL_MAX = 96
 """The longest interval whose loss the quality study has measured."""
+MERGES_MANY = 200
+"""A run from scratch may exceed that interval while it still merges each fragment this often."""
 THIN_COST = 1.3
 """A manifest's sparse codecs send less than a plan's, and cost as much as an interval that is this much longer."""
 MEASURED_LEARNERS_MAX = 1000
@@ -190,12 +192,14 @@ def fit_servers(start: ServerPlan) -> ServerPlan:
     manifest = start.recipe.manifest
     may_thin = manifest.model.lora is None and manifest.inner.optimizer != "muon"
     recipes = [start.recipe, start.recipe.with_sparse_codecs()] if may_thin else [start.recipe]
+    affordable = 0 if start.recipe.is_fine_tune else start.recipe.steps_per_learner // MERGES_MANY
+    limit = max(STUDIED_INTERVAL_MAX, min(UPLINK_INTERVAL_MAX, affordable))
 
     def fitted(plan: ServerPlan) -> ServerPlan:
         def busy_s(recipe: Recipe) -> float:
             return replace(plan, recipe=recipe).busy_seconds()
 
-        return replace(plan, recipe=_best_carried(recipes, busy_s, plan.step_seconds, STUDIED_INTERVAL_MAX))
+        return replace(plan, recipe=_best_carried(recipes, busy_s, plan.step_seconds, limit))
 
     plans = [fitted(replace(start, servers=count)) for count in range(1, start.servers_max + 1)]
     return _without_costly_fallbacks(next((plan for plan in plans if plan.fits()), plans[-1]))

@@ -156,7 +156,11 @@ def _data_lines(data: DataSpec, model: str | None) -> list[str]:
         _line("tokenizer", None if data.tokenizer == model else data.tokenizer),
         _line("bos", data.bos, "documents and sequences of plain text begin with the tokenizer's BOS token"),
         _line("sequence_length", data.sequence_length),
-        _line("batch_size", data.batch_size, "per learner and step; `join --micro-batch` splits it to save memory"),
+        _line(
+            "batch_size",
+            data.batch_size,
+            "per step of each GPU or CPU learner; `join --micro-batch` splits it to save memory",
+        ),
     ]
     if (chat := data.chat) is not None:
         lines += [

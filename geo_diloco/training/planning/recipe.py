@@ -185,10 +185,13 @@ class Recipe:
         return (2 if is_half else 4) * sum(base_layout(model).num_elements) if model.lora else 0
 
     def guess_step_seconds(self) -> float:
-        """Assume 6 operations per token and trained parameter, and 4 per frozen one. Add those of Muon."""
+        """Assume 6 operations per token and trained parameter, and 4 per frozen one. Add attention and Muon."""
         model = self.manifest.model
         frozen = sum(base_layout(model).num_elements) if model.lora else 0
-        operations = (6 * self.parameters + 4 * frozen) * self.manifest.rules().tokens_per_step
+        config = model.config or {}
+        widths = config.get("num_hidden_layers", 0) * config.get("hidden_size", 0)
+        attention = 6 * widths * self.manifest.data.sequence_length
+        operations = (6 * self.parameters + 4 * frozen + attention) * self.manifest.rules().tokens_per_step
         if self.manifest.inner.optimizer == "muon":
             operations += muon_operations(model)
         flops = SITE_GPU_FLOPS if self.gpus else GPU_FLOPS if self.on_gpu else CPU_FLOPS

@@ -87,14 +87,19 @@ def test_sites_are_planned_by_their_gpus_and_a_budget_in_tokens():
     job = "--model", "tiny", "--from-scratch", "--data", "tokens.bin", "--token-dtype", "uint16", "--learners", "3"
     manifest, said = init(*job, "--gpus", "8", "--tokens", "100B")
     assert (manifest.stop.tokens, manifest.adaptive.tokens, manifest.data.heldout_share) == (10**11, None, 0.001)
-    assert "a guessed 1.5 s per step" in said and "context of 1,024 tokens" in said and "--parallel fsdp" in said
+    assert "a guessed 1.6 s per step" in said and "context of 1,024 tokens" in said and "--parallel fsdp" in said
     interval, each = map(float, re.search(r"merge every (\d+) steps. Each sends ([\d.]+)", said).groups())
-    assert each == pytest.approx(1236 * 3.7 / (interval * 1.5), rel=0.01)
+    assert each == pytest.approx(1236 * 3.7 / (interval * 1.6), rel=0.01)
     assert float(re.search(r"syncer's site receives ([\d.]+)", said)[1]) == pytest.approx(3 * each, rel=0.01)
     assert float(re.search(r"uses one, it sends ([\d.]+)", said)[1]) == pytest.approx(6 * each, rel=0.01)
     assert 2.5 < float(re.search(r"about ([\d.]+) times as soon", said)[1]) < 3
-    remedy = re.search(r"`(--tokens \S+)` makes up", said)[1].split()
+    remedy = re.search(r"they need `(--tokens \S+)`", said)[1].split()
     assert 1.05e11 < init(*job, "--gpus", "8", *remedy)[0].stop.tokens < 1.2e11
+    manifest, said = init(*job, "--gpus", "8", "--tokens", "100B", "--syncer-link", "50mbit")
+    assert "needs 1 server" in said
+    planned = int(re.search(r"learners merge every (\d+) steps", said)[1])
+    assert manifest.sync.interval_steps == pytest.approx(planned, abs=1) and planned > 200
+    assert "a guessed 1.8 s per step" in init(*job, "--gpus", "8", "--tokens", "100B", "--sequence-length", "8192")[1]
 
 
 @pytest.mark.parametrize(
@@ -214,6 +219,7 @@ def test_an_ambiguous_column_names_the_flag_that_settles_it() -> None:
         (["--step-seconds", "1"], "without --uplink"),
         (["--learners", "0"], "--learners 0: .* from 1 to 10000"),
         (["--tokens", "100GB"], "--tokens: '100GB' is not a number of tokens"),
+        (["--tokens", "100", "--device", "cpu"], "less than one step"),
         (["--tokens", "0"], "--tokens: '0' is not"),
         (["--tokens", "9e99"], "from 1 to 100T"),
         (["--tokens", "1M", "--epochs", "2"], "give one of them"),

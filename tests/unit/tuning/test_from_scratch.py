@@ -1,6 +1,7 @@
 """A run from scratch fits its rates, its interval and its budget to its fleet and links."""
 
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 
@@ -8,6 +9,7 @@ from geo_diloco.config import manifest_from_toml
 from geo_diloco.protocol.amendments import Changes, rules_after
 from geo_diloco.protocol.plan import planned_weight_decay
 from geo_diloco.protocol.syncer.timing import MergeTiming
+from geo_diloco.runtime.wire.plan_text import plan_fields, worth_text
 from geo_diloco.tuning.fitting import job_of
 from geo_diloco.tuning.links import FleetLinks
 from geo_diloco.tuning.schedule import best_schedule
@@ -134,6 +136,18 @@ def test_a_small_site_beside_large_ones_trains_and_counts_for_its_size():
     fleet = Sites([8, 4, 1], rules_of(10**5, is_exact=False))
     assert not fleet.plan.resting
     assert fleet.rules.outer.mu <= 0.293  # that of two equal learners
+
+
+@pytest.mark.parametrize("is_exact", [True, False])
+def test_the_status_says_what_the_fleet_is_worth(is_exact):
+    fleet = Sites([1] * 8, rules_of(is_exact=is_exact))
+    learner = SimpleNamespace(peer="", connected=True, step_tokens=1024, step_time_us=10**6)
+    status = SimpleNamespace(plan=fleet.plan, rules=fleet.rules, learners=[learner] * 8, is_limit_at_servers=False)
+    text = plan_fields(status)["text"]
+    assert "The 8 learners reach a given loss about 5.5 times as soon" in text
+    assert ("as one would from 69% of it" in text) == is_exact
+    status.learners = [learner]
+    assert worth_text(status) == ""
 
 
 def test_a_run_without_an_adaptive_momentum_keeps_its_plan():
