@@ -14,7 +14,7 @@ from geo_diloco.protocol.plan import FleetPlan, has_adaptive_budget
 from geo_diloco.protocol.syncer.fleet import FleetView
 from geo_diloco.tuning.fitting import with_resting
 from geo_diloco.tuning.quality import FACTOR_MAX, FleetShape, rate_factor, shape_of, useful_learners, wide_step_factor
-from geo_diloco.tuning.sharing import own_budget, rounded
+from geo_diloco.tuning.sharing import INTERVAL_MIN, own_budget, rounded
 
 CHANGE_MIN = 1.05
 """The budget changes only by this factor or more."""
@@ -24,6 +24,8 @@ SETTLE_MS = 5_000
 """For how long a change must be wanted once training has begun."""
 REST_SWEEPS = 3
 """A change of who rests must also be wanted for this many sweeps, in which the links are measured again."""
+FIRST_SWEEPS = 2
+"""The links decide the interval within these sweeps. Until then, the rate warms up as for fast links."""
 WARMUP_SHARE_MAX = 0.1
 """A run from scratch keeps its warm-up while that is at most this share of a learner's steps."""
 SETTLE_SHARE = 0.1
@@ -71,7 +73,9 @@ class BudgetKeeper:
         rules = fleet.rules
         if rules.adaptive is None or rules.adaptive.learning_rate is None:
             return plan.learning_rate
-        factor = rate_factor(self._factor) * wide_step_factor(rules, shape.widening)
+        is_interval_known = fleet.num_commits >= FIRST_SWEEPS * rules.sync.num_fragments
+        interval = rules.sync.interval_steps if is_interval_known else INTERVAL_MIN
+        factor = rate_factor(self._factor) * wide_step_factor(rules, shape, interval)
         return rounded(rules.adaptive.learning_rate * factor)
 
     def _with_budget(self, plan: FleetPlan, fleet: FleetView, factor: float) -> FleetPlan:

@@ -23,6 +23,8 @@ LATE_COST = 2.0
 """Each step by which an update takes longer than half of a sweep costs as much as this many steps of the interval."""
 INTERVAL_GAIN_MIN = 1.01
 """A run from scratch merges more often only if that brings its quality nearer by this factor."""
+OWN_RATE_STEPS = 24
+"""From this interval on, the other learners do not raise a learner's rate."""
 HALF_MOMENTUM_STEPS = 3
 """With Muon, an interval of this many steps halves the outer momentum."""
 FACTOR_MAX = 2.0
@@ -170,12 +172,17 @@ def rate_factor(token_factor: float) -> float:
     return 1 / sqrt(token_factor)
 
 
-def wide_step_factor(rules: RunRules, widening: float) -> float:
-    """Return the factor on the rate that data-parallel training would take for a step that is this much wider.
+def wide_step_factor(rules: RunRules, shape: FleetShape, interval: int) -> float:
+    """Return the factor on the rate that data-parallel training would take for the fleet's wider step.
 
-    Only Muon from scratch bears it. Otherwise, `outer_momentum` alone lengthens the fewer steps.
+    Only Muon from scratch bears it. Otherwise, `outer_momentum` alone lengthens the fewer steps. Over a long interval
+    each learner trains by itself, and bears only the rate that suits its own step.
     """
-    return sqrt(min(max(1.0, widening), GAIN_LEARNERS_MAX)) if _pretrains_with_muon(rules) else 1.0
+    if not _pretrains_with_muon(rules):
+        return 1.0
+    own_widening = max(1.0, shape.widening / sum(shape.speeds))
+    highest = sqrt(own_widening) * max(1.0, OWN_RATE_STEPS / interval)
+    return min(highest, sqrt(min(max(1.0, shape.widening), GAIN_LEARNERS_MAX)))
 
 
 def _pretrains_with_muon(rules: RunRules) -> bool:

@@ -75,6 +75,12 @@ def test_muon_takes_the_rate_of_data_parallel_training_up_to_a_limit(ranks, fact
     assert (inner.betas, inner.warmup_steps) == ((0.9, 0.95), 100)
 
 
+@pytest.mark.parametrize(("ranks", "factor"), [([1] * 8, 1), ([4] * 8, 2)])
+def test_on_slow_links_the_rate_suits_a_learners_own_step(ranks, factor):
+    rules = Sites(ranks, rules_of(), bytes_per_s=30_000).rules
+    assert rules.inner.learning_rate == pytest.approx(factor * RATE, rel=0.01)
+
+
 def test_neither_adamw_nor_a_rate_that_the_owner_has_set_follows_the_step():
     adamw = Sites([1] * 8, rules_of(optimizer="adamw")).rules
     assert (adamw.inner.learning_rate, adamw.outer.mu) == (RATE, 0.646)
