@@ -47,6 +47,7 @@ class Peer:
             "waiting": (),
             "training": None,
             "missing_work": None,
+            "plan": None,
             "uplink": "",
             "election": SimpleNamespace(candidacy="1 of the 2 electors needed are here", dialled=None),
         }
