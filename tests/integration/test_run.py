@@ -15,7 +15,6 @@ from geo_diloco.errors import RunDirError
 from geo_diloco.node import replay
 from geo_diloco.numerics.outer import outer_update
 from geo_diloco.protocol.messages import Commit
-from geo_diloco.runtime import outer_state
 from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.signed import Signed, open_entry, seal_entry
 from tests.support.process_run import Run, check_agreement, check_nothing_left, check_tapes
@@ -136,7 +135,8 @@ def test_merges_are_redone_bit_for_bit_and_every_change_is_named(
     # another arithmetic than the one that merged
     with monkeypatch.context() as patched:
         patched.setattr(
-            outer_state, "outer_update", lambda gradient, *of, **how: outer_update(gradient * 1.001, *of, **how)
+            "geo_diloco.numerics.outer.outer_update",
+            lambda gradient, *of, **how: outer_update(gradient * 1.001, *of, **how),
         )
         changed = replay(tape).divergence
     assert changed is not None and f"{named}(" in changed and "merged again has update" in changed

@@ -94,15 +94,22 @@ def test_the_core_takes_any_valid_plan_of_its_term(changes, term_offset, is_take
     assert (run.plans[-1].warmup_steps == 7) == is_taken
 
 
-@pytest.mark.parametrize(("seconds", "late_steps"), [(0.1, 1), (6, 12), (16, 32)])
-def test_the_syncer_measures_how_late_updates_reach_the_learners(seconds, late_steps):
-    learner = replace(LEARNER, upload_ms=round(1000 * seconds))
-    fixed = replace(ADAPTIVE, interval_steps=None)
-    run = PlannedRun([learner] * 3, steps=10_000, adaptive=fixed, sync=ONE_FRAGMENT, num_elements=(100,))
-    run.go(250)
-    timing = run.core.fleet(run.world.syncer().local_time()).timing
-    assert timing.sweep_steps == pytest.approx(48, abs=2)
-    assert timing.late_steps == pytest.approx(late_steps, abs=2)
+@pytest.mark.parametrize("upload_steps", [12, 32])
+def test_the_syncer_measures_how_late_updates_reach_the_learners(upload_steps):
+    """The download, the merge and the wait for a step's end take the same time in both runs."""
+
+    def timing_with(upload_ms):
+        learner = replace(LEARNER, upload_ms=upload_ms)
+        fixed = replace(ADAPTIVE, interval_steps=None)
+        run = PlannedRun([learner] * 3, steps=10_000, adaptive=fixed, sync=ONE_FRAGMENT, num_elements=(100,))
+        run.go(250)
+        return run.core.fleet(run.world.syncer().local_time()).timing
+
+    quick = timing_with(100)
+    slow = timing_with(100 + upload_steps * LEARNER.step_ms)
+    assert (quick.sweep_steps, slow.sweep_steps) == pytest.approx((48, 48), abs=2)
+    assert quick.late_steps < 48 / 10
+    assert slow.late_steps - quick.late_steps == pytest.approx(upload_steps, abs=1)
 
 
 def test_a_plan_names_the_syncers_link_if_all_learners_are_equally_slow():
