@@ -9,6 +9,7 @@ from typing import NamedTuple
 from geo_diloco.common.observability import size_text
 from geo_diloco.config.quantities import tokens_text
 from geo_diloco.monitoring.outlook import duration_text
+from geo_diloco.runtime.wire.plan_text import speed_up_text
 from geo_diloco.training.evaluation.cost import SLOW_S, evaluation_seconds
 from geo_diloco.training.learner.schedule import STEPS_MIN
 from geo_diloco.training.models.builder import run_layout
@@ -109,7 +110,8 @@ def time_lines(
         lines.append("One machine would do: this run is over about as soon as others have joined it.")
     factor = estimates[expected].token_factor / estimates[1].token_factor
     if not recipe.is_fine_tune:
-        worth = f"worth: {expected:,} learners reach a given loss about {expected / factor:.1f} times as soon as one."
+        sooner = speed_up_text(expected / factor, estimates[expected].merges, beside="one")
+        worth = f"worth: {expected:,} learners {sooner}."
         lines.append(worth if recipe.learners > 1 else f"{worth} Give --learners for another number.")
     fleet = f"{expected:,} learners"
     budget = recipe.manifest.stop.tokens

@@ -1,20 +1,29 @@
 """Keep one machine's quality: lengthen its budget for the fleet, rest useless learners, and fit the rate.
 
-Work that is done keeps the worth that it had. A new fleet therefore rescales only the rest of the budget.
+Work that is done keeps the worth that it had. A new fleet therefore rescales only the rest of the budget. Work
+that was merged much later than planned, as after an outage, is trained again.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import replace
-from math import ceil
+from math import ceil, inf
 
-from geo_diloco.manifest import MonoMs, PeerId
+from geo_diloco.manifest import MonoMs, PeerId, RunRules
 from geo_diloco.protocol.plan import FleetPlan, has_adaptive_budget
 from geo_diloco.protocol.syncer.fleet import FleetView
 from geo_diloco.tuning.fitting import with_resting
-from geo_diloco.tuning.quality import FACTOR_MAX, FleetShape, rate_factor, shape_of, useful_learners, wide_step_factor
-from geo_diloco.tuning.sharing import INTERVAL_MIN, own_budget, rounded
+from geo_diloco.tuning.quality import (
+    FACTOR_MAX,
+    FleetShape,
+    overdue_tokens,
+    rate_factor,
+    shape_of,
+    useful_learners,
+    wide_step_factor,
+)
+from geo_diloco.tuning.sharing import INTERVAL_MIN, MERGES_ENOUGH, own_budget, rounded
 
 CHANGE_MIN = 1.05
 """The budget changes only by this factor or more."""
@@ -42,6 +51,19 @@ class BudgetKeeper:
         self._change = _Wish(sweeps=0)
         self._rate = _Wish(sweeps=0)
         self._rest = _Wish(sweeps=REST_SWEEPS)
+        self._sweep_tokens = inf
+        """The tokens between two merges of a fragment that the budget allows for."""
+        self._counted_commits = fleet.num_commits
+        self._overdue = 0.0
+        """The overdue tokens that the budget has not yet made up for."""
+
+    def count_overdue(self, fleet: FleetView) -> None:
+        """Look at the commits since the last call."""
+        new = fleet.num_commits - self._counted_commits
+        self._counted_commits = fleet.num_commits
+        for commit in fleet.latest_commits[::-1][:new]:
+            tokens = sum(overdue_tokens(each, self._sweep_tokens) for each in commit.participants)
+            self._overdue += tokens / fleet.rules.sync.num_fragments
 
     def plan(
         self, plan: FleetPlan, fleet: FleetView, speeds: Mapping[PeerId, float], step_tokens: int, now: MonoMs
@@ -53,6 +75,7 @@ class BudgetKeeper:
             return plan
         working = [speeds[each.peer] for each in fleet.learners if each.is_expected]
         shape = shape_of(fleet.rules, plan, working, step_tokens, fleet.timing)
+        self._sweep_tokens = own_budget(fleet.rules) / min(MERGES_ENOUGH, shape.merges)
         is_adaptive = has_adaptive_budget(fleet.rules)
         factor = min(FACTOR_MAX, shape.token_factor) if is_adaptive else 1.0
         if not fleet.has_begun:
@@ -60,6 +83,8 @@ class BudgetKeeper:
         if is_adaptive and self._change.is_due(_differs(factor, self._factor), fleet, now):
             plan = self._with_budget(plan, fleet, factor)
             plan = replace(plan, learning_rate=self._learning_rate(plan, fleet, shape))
+        elif is_adaptive:
+            plan = self._with_overdue_work(plan, fleet)
         if fleet.rules.is_from_scratch:
             rate = self._learning_rate(plan, fleet, shape)
             if self._rate.is_due(_differs(rate, plan.learning_rate, RATE_CHANGE_MIN), fleet, now):
@@ -83,7 +108,17 @@ class BudgetKeeper:
         trained = _trained(fleet)
         budget = trained + (rules.stop.tokens - trained) * factor / self._factor
         self._factor = factor
-        return replace(plan, budget=round(min(max(budget, own_budget(rules)), FACTOR_MAX * own_budget(rules))))
+        return replace(plan, budget=_within_limits(budget, rules))
+
+    def _with_overdue_work(self, plan: FleetPlan, fleet: FleetView) -> FleetPlan:
+        """Add to the budget until the area under a falling rate has grown by what the overdue tokens took of it."""
+        rules = fleet.rules
+        stretch = 1.0 if rules.inner.schedule == "constant" else 2 / (1 + fleet.progress)
+        budget = rules.stop.tokens + stretch * self._overdue
+        if not _differs(budget, rules.stop.tokens):
+            return plan
+        self._overdue = 0.0
+        return replace(plan, budget=_within_limits(budget, rules))
 
 
 class _Wish:
@@ -113,6 +148,10 @@ class _Wish:
 
 def _differs(first: float, second: float, factor: float = CHANGE_MIN) -> bool:
     return max(first, second) >= factor * min(first, second)
+
+
+def _within_limits(budget: float, rules: RunRules) -> int:
+    return round(min(max(budget, own_budget(rules)), FACTOR_MAX * own_budget(rules)))
 
 
 def _trained(fleet: FleetView) -> int:

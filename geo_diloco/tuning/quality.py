@@ -12,6 +12,7 @@ from dataclasses import dataclass, replace
 from math import sqrt
 
 from geo_diloco.manifest import LoraSpec, RunRules
+from geo_diloco.protocol.messages import Participant
 from geo_diloco.protocol.plan import FleetPlan
 from geo_diloco.protocol.syncer.timing import ON_TIME, MergeTiming
 from geo_diloco.tuning.schedule import ROUND_SHARE_MAX, USUAL_SPARSE_COSTS, SparseCosts
@@ -21,8 +22,12 @@ STEP_COST = 4.5
 """The weight of the loss from fewer steps in `FleetShape.token_factor`."""
 LATE_COST = 2.0
 """Each step by which an update takes longer than half of a sweep costs as much as this many steps of the interval."""
+OVERDUE_SWEEPS = 1.5
+"""A delta that covers more sweeps than this is worth only one."""
 INTERVAL_GAIN_MIN = 1.01
 """A run from scratch merges more often only if that brings its quality nearer by this factor."""
+FITTED_MERGES_MIN = 100
+"""From scratch, `FleetShape.token_factor` is only a lower bound for a run of fewer merges."""
 OWN_RATE_STEPS = 24
 """From this interval on, the other learners do not raise a learner's rate."""
 HALF_MOMENTUM_STEPS = 3
@@ -118,6 +123,20 @@ def _interval(rules: RunRules, plan: FleetPlan) -> int:
 def _excess_delay(timing: MergeTiming, interval: float) -> float:
     """Return the part of a sweep by which updates are later than a schedule allows. A new interval counts at once."""
     return max(0.0, timing.late_steps / max(interval, timing.sweep_steps) - ROUND_SHARE_MAX)
+
+
+def overdue_tokens(delta: Participant, sweep_tokens: float) -> float:
+    """Return the tokens of a delta that taught little, if the fleet should train `sweep_tokens` between two merges.
+
+    Learners that train apart for long all learn the same things. One that has all the weight loses nothing.
+    """
+    steps = delta.last_step - delta.first_step
+    new_tokens = steps * delta.tokens / max(1, delta.steps)  # without what a sparse codec had held back
+    tokens = min(delta.tokens_unmerged, new_tokens)
+    expected = delta.weight * sweep_tokens
+    if tokens <= OVERDUE_SWEEPS * expected:
+        return 0.0
+    return (tokens - expected) * (1 - delta.weight)
 
 
 def fastest_interval(every_step: FleetShape, overhead_steps: float, *, longest: int) -> int:

@@ -86,9 +86,10 @@ class _TermTuner:
     def __init__(self, fleet: FleetView, now: MonoMs) -> None:
         self.number: Term = fleet.term
         self.is_at_servers = False
-        self._settled_at = now + round(1000 * fleet.rules.election.lease_seconds)
+        self._settled_at = now + _lease_ms(fleet.rules)
         """Before this time, learners of the previous term may still be on their way."""
         self._outdated_since: MonoMs | None = None
+        self._cut_off_at: MonoMs | None = None
         self._speeds: dict[PeerId, float] = {}
         self._step_tokens: deque[int] = deque(maxlen=STEP_SAMPLES)
         """The median learner's tokens per step, at the last reviews."""
@@ -108,10 +109,13 @@ class _TermTuner:
         learners = [each for each in fleet.learners if each.is_expected]
         if (sized := _with_workload(current, fleet)) != current:
             return _with_first_interval(sized, rules_with_plan(rules, sized), fleet, max(1, len(learners)))
+        self._budget.count_overdue(fleet)
         if not learners or rules.adaptive is None:
             return with_resting(current, ())
         if is_settling(rules, fleet.progress, fleet.unmerged_tokens, len(learners)):
             return replace(current, mu=0.0) if current.mu else current
+        if rules.keeps_quality and self._awaits_return(fleet, learners, now):
+            return current
         told_to_rest = current.resting
         resting = [each for each in fleet.learners if each.peer in told_to_rest and not each.is_expected]
         speeds = self._measure_speeds(learners, resting)
@@ -121,6 +125,19 @@ class _TermTuner:
         recent = list(self._step_tokens)[-RECENT_STEP_SAMPLES:] or [_planned_tokens(rules, plan)]
         step_tokens = min(recent)  # learners time a few larger steps
         return self._budget.plan(plan, fleet, speeds, step_tokens, now)
+
+    def _awaits_return(self, fleet: FleetView, learners: Sequence[LearnerView], now: MonoMs) -> bool:
+        """Keep the plan for a lease if half of its learners vanish at once, as when the syncer's machine has slept.
+
+        They return one by one, and a plan for the first would count the work of all as one machine's.
+        """
+        planned = self._planned_for - _current(fleet).resting
+        missing = planned.difference(each.peer for each in learners)
+        if not missing:
+            self._cut_off_at = None
+        elif self._cut_off_at is None and 2 * len(missing) >= len(planned):
+            self._cut_off_at = now
+        return self._cut_off_at is not None and now < self._cut_off_at + _lease_ms(fleet.rules)
 
     def _fitted(
         self,
@@ -246,6 +263,10 @@ class _Patience:
             self._sweeps = min(PATIENCE_MAX, 2 * self._sweeps)
         self._wanted_since = None
         self._has_raised = False
+
+
+def _lease_ms(rules: RunRules) -> int:
+    return round(1000 * rules.election.lease_seconds)
 
 
 def _current(fleet: FleetView) -> FleetPlan:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from geo_diloco.manifest import MonoMs, PeerId, RunRules, Term
+from geo_diloco.protocol.messages import Commit
 from geo_diloco.protocol.plan import DeclaredWork, FleetPlan
 from geo_diloco.protocol.syncer.membership import AWAY_MS, Member, Membership
 from geo_diloco.protocol.syncer.pacing import Pacer
@@ -52,6 +53,8 @@ class FleetView:
     unmerged_tokens: int = 0
     """The work that the connected learners have reported and that `progress` lacks."""
     timing: MergeTiming = ON_TIME
+    latest_commits: tuple[Commit, ...] = ()
+    """The last few of this term, oldest first."""
 
 
 def learner_views(membership: Membership, pacer: Pacer, rules: RunRules, now: MonoMs) -> tuple[LearnerView, ...]:

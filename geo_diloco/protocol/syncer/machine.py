@@ -426,6 +426,7 @@ class SyncerMachine:
             pace_us=self._membership.pace_us(),
             merge_ms=self._rounds.merge_ms,
             timing=self._rounds.timer.timing(),
+            latest_commits=tuple(self._rounds.timer.latest),
             update_share=self._rounds.update_share,
             num_servers=pacer.num_servers,
             unmerged_tokens=sum(

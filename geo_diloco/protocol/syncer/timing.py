@@ -32,9 +32,11 @@ class MergeTimer:
     def __init__(self) -> None:
         self._committed_at: dict[FragmentId, float] = {}
         self._timings: deque[MergeTiming] = deque(maxlen=COMMITS_KEPT)
+        self.latest: deque[Commit] = deque(maxlen=COMMITS_KEPT)
 
     def committed(self, entry: Commit, now_steps: float) -> None:
         """A participant's `steps` count from its last adoption, so the rest of the sweep was spent without it."""
+        self.latest.append(entry)
         before = self._committed_at.get(entry.fragment)
         self._committed_at[entry.fragment] = now_steps
         if before is None or not entry.participants:

@@ -9,7 +9,7 @@ from typing import Any
 from geo_diloco.manifest import RunRules
 from geo_diloco.protocol.plan import FleetPlan, IntervalLimit, has_adaptive_budget
 from geo_diloco.protocol.status import LearnerStatus, PeerStatus
-from geo_diloco.tuning.quality import FleetShape, shape_of
+from geo_diloco.tuning.quality import FITTED_MERGES_MIN, FleetShape, shape_of
 from geo_diloco.tuning.sharing import TOLERANCE, is_short, own_budget
 
 _LIMITS: dict[IntervalLimit, str] = {
@@ -74,13 +74,21 @@ def worth_text(status: PeerStatus) -> str:
     return "" if status.plan is None else _worth_text(status.rules, _shape(status.rules, status.plan, learners))
 
 
+def speed_up_text(speed_up: float, merges: float, *, beside: str) -> str:
+    """Say how much sooner a fleet trains from scratch, and if the estimate cannot be relied on."""
+    sooner = f"{speed_up:.1f} times as soon as {beside}"
+    if merges >= FITTED_MERGES_MIN:
+        return f"reach a given loss about {sooner}"
+    return f"reach a given loss at most {sooner}, and may gain far less with under {FITTED_MERGES_MIN} merges"
+
+
 def _worth_text(rules: RunRules, shape: FleetShape | None) -> str:
     if shape is None or len(shape.speeds) < 2 or not rules.is_from_scratch:
         return ""
     count = len(shape.speeds)
     speed_up = count / shape.token_factor
-    worth = f"the {count} learners reach a given loss about {speed_up:.1f} times as soon as an average one"
-    if has_adaptive_budget(rules):
+    worth = f"the {count} learners {speed_up_text(speed_up, shape.merges, beside='an average one')}"
+    if has_adaptive_budget(rules) or shape.merges < FITTED_MERGES_MIN:
         return worth
     return f"{worth}, and learn as much from the budget as one would from {1 / shape.token_factor:.0%} of it"
 

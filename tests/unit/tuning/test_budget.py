@@ -1,6 +1,7 @@
 """A fine-tune's plan keeps one machine's quality: by its steps, its rates, its budget, and who rests."""
 
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 
@@ -40,6 +41,7 @@ class Fleet:
         self.smallest_step = smallest_step
         self.plan = None
         self.timing = ON_TIME
+        self.latest_commits = ()
         self.commits = 0
         self.merged = 0
         self.now = 0
@@ -87,6 +89,7 @@ class Fleet:
             update_share=1.0,
             num_servers=1,
             timing=self.timing,
+            latest_commits=self.latest_commits,
         )
 
     def review(self, count):
@@ -99,6 +102,21 @@ class Fleet:
         for _ in range(40):
             self.commits += 1
             self.review(4)
+
+    def merge_sweep(self, steps, *, held_back=0):
+        """Merge each fragment once, with this many steps of every learner."""
+        size = self.step_of(0)
+        delta = SimpleNamespace(
+            first_step=0,
+            last_step=steps,
+            steps=1,
+            tokens=size,
+            tokens_unmerged=steps * size + held_back,
+            weight=1 / len(self.speeds),
+        )
+        self.latest_commits += (SimpleNamespace(participants=[delta] * len(self.speeds)),) * 4
+        self.commits += 4
+        self.review(3)
 
 
 def test_one_machine_keeps_the_manifest():
@@ -148,6 +166,57 @@ def test_late_merges_lower_the_momentum_and_lengthen_the_budget_while_they_last(
     fleet.train()
     assert fleet.rules.outer == calm.outer
     assert fleet.rules.stop.tokens == pytest.approx(calm.stop.tokens, abs=1)
+
+
+def test_work_from_an_outage_is_trained_again_once_and_within_the_limit():
+    fleet = Fleet([1] * 4)
+    fleet.train()
+    calm = fleet.rules
+    interval = fleet.plan.interval_steps
+    fleet.merge_sweep(3 * interval)
+    overdue = 2 * interval * 1024 * 3 / 4
+    assert fleet.rules.stop.tokens == pytest.approx(calm.stop.tokens + 2 * overdue, abs=1)
+    assert fleet.rules.inner == calm.inner
+    longer = fleet.rules
+    fleet.merge_sweep(interval)
+    assert fleet.rules == longer
+    fleet.merge_sweep(100 * interval)
+    assert fleet.rules.stop.tokens == FACTOR_MAX * BUDGET
+
+
+@pytest.mark.parametrize(
+    ("learners", "text", "sweeps", "held_back"),
+    [
+        pytest.param(1, TEXT, 5, 0, id="alone"),
+        pytest.param(4, TEXT, 1.4, 0, id="a little late"),
+        pytest.param(4, TEXT, 1, BUDGET, id="the rest of sparse deltas"),
+        pytest.param(4, TEXT.replace(str(BUDGET), str(100 * BUDGET)), 5, 0, id="a long run"),
+        pytest.param(4, TEXT.replace(f"\ntokens = {BUDGET}", ""), 5, 0, id="an exact budget"),
+    ],
+)
+def test_other_long_deltas_leave_the_budget_alone(learners, text, sweeps, held_back):
+    fleet = Fleet([1] * learners, manifest_from_toml(text).rules())
+    fleet.train()
+    before = fleet.rules.stop
+    for _ in range(10):
+        fleet.merge_sweep(int(sweeps * fleet.plan.interval_steps), held_back=held_back)
+    assert fleet.rules.stop == before
+
+
+def test_a_syncer_that_has_slept_keeps_the_plan_while_the_learners_return():
+    fleet = Fleet([1] * 6)
+    fleet.train()
+    before = fleet.plan
+    for _ in range(2):
+        fleet.now += 600_000
+        for count in (1, 3, 5, 6):
+            fleet.speeds = dict.fromkeys(range(count), 1)
+            fleet.review(9)
+            assert fleet.plan == before
+    fleet.speeds = {0: 1}
+    fleet.train()
+    assert fleet.rules.outer.mu == 0
+    assert fleet.rules.stop.tokens == pytest.approx(BUDGET, abs=1)
 
 
 def test_a_delay_that_varies_a_little_changes_no_plan():

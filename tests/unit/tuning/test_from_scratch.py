@@ -156,6 +156,19 @@ def test_the_status_says_what_the_fleet_is_worth(is_exact):
     assert worth_text(status) == ""
 
 
+def test_the_worth_of_a_run_with_few_merges_is_only_a_bound():
+    fleet = Sites([1] * 8, rules_of(), bytes_per_s=30_000)
+    learner = SimpleNamespace(peer="", connected=True, step_tokens=1024, step_time_us=10**6)
+    text = worth_text(SimpleNamespace(plan=fleet.plan, rules=fleet.rules, learners=[learner] * 8))
+    assert "at most" in text
+    assert text.endswith("may gain far less with under 100 merges")
+
+
+def test_a_thinner_link_gives_a_longer_interval():
+    thick, thin, thinner = (Sites([1] * 8, rules_of(), bytes_per_s=rate).plan for rate in (120_000, 60_000, 30_000))
+    assert thick.interval_steps < thin.interval_steps < thinner.interval_steps
+
+
 def test_a_run_without_an_adaptive_momentum_keeps_its_plan():
     text = """
     model = { pretrained = "some/model", from_scratch = true }
