@@ -106,7 +106,7 @@ def shape_of(
     """Describe learners with these speeds, if one with a speed of 1 takes steps of `step_tokens`. Requires a budget."""
     widening = step_tokens * sum(speeds) / rules.tokens_per_step
     interval: float = _interval(rules, plan)
-    if excess := _excess_delay(timing, interval):
+    if excess := _excess_delay(timing, interval, plan):
         interval = max(interval, timing.sweep_steps) * (1 + LATE_COST * excess)
     costs = costs_of(rules)
     interval *= costs.sparse.of(is_sparse_up=plan.is_sparse_up, is_sparse_down=plan.is_sparse_down)
@@ -120,8 +120,13 @@ def _interval(rules: RunRules, plan: FleetPlan) -> int:
     return plan.interval_steps if is_planned else rules.sync.interval_steps
 
 
-def _excess_delay(timing: MergeTiming, interval: float) -> float:
-    """Return the part of a sweep by which updates are later than a schedule allows. A new interval counts at once."""
+def _excess_delay(timing: MergeTiming, interval: float, plan: FleetPlan) -> float:
+    """Return the part of a sweep by which updates are later than a schedule allows. A new interval counts at once.
+
+    Sparse updates lag by several rounds anyway, and their cost allows for that.
+    """
+    if plan.is_sparse_down:
+        return 0.0
     return max(0.0, timing.late_steps / max(interval, timing.sweep_steps) - ROUND_SHARE_MAX)
 
 
@@ -219,4 +224,4 @@ def outer_momentum(rules: RunRules, learners: float, plan: FleetPlan, timing: Me
     interval = _interval(rules, plan)
     if _pretrains_with_muon(rules):
         mu *= interval / (interval + HALF_MOMENTUM_STEPS)
-    return mu * (1 - _excess_delay(timing, interval) / (1 - ROUND_SHARE_MAX))
+    return mu * (1 - _excess_delay(timing, interval, plan) / (1 - ROUND_SHARE_MAX))

@@ -168,6 +168,16 @@ def test_late_merges_lower_the_momentum_and_lengthen_the_budget_while_they_last(
     assert fleet.rules.stop.tokens == pytest.approx(calm.stop.tokens, abs=1)
 
 
+def test_a_delay_of_sparse_updates_is_not_counted_twice():
+    fleet = Fleet([1] * 8, manifest_from_toml(f'{TEXT}codec_down = "int4"').rules())
+    fleet.train()
+    before = fleet.plan
+    assert before.is_sparse_down
+    fleet.timing = MergeTiming(16, 15)
+    fleet.train()
+    assert fleet.plan == before
+
+
 def test_work_from_an_outage_is_trained_again_once_and_within_the_limit():
     fleet = Fleet([1] * 4)
     fleet.train()
