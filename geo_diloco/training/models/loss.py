@@ -52,6 +52,8 @@ class _LossOptions(NamedTuple):
     """The tokens whose rows of the frozen output layer are replaced by trained ones."""
     trains: bool
     hits: list[Tensor] | None = None
+    keeps_gradients: bool = False
+    """Whether the gradients of all logits are kept, so that one product gives that of the output layer."""
 
 
 _rules: WeakKeyDictionary[nn.Module, dict[object, _OutputRule | None]] = WeakKeyDictionary()
@@ -86,12 +88,25 @@ def next_token_loss(
         states, targets = _labelled(hidden.pop(), labels, batch)
         layer, rows, ids = _parts_of(head)
         tensors = (states, layer.weight, layer.bias, rows)
-        loss = _SlicedCrossEntropy.apply(*tensors, targets, _LossOptions(rule, ids, torch.is_grad_enabled(), hits))  # type: ignore[no-untyped-call]
+        trains = torch.is_grad_enabled()
+        keeps_gradients = trains and layer.weight.requires_grad and _may_keep_gradients(model, states)
+        loss = _SlicedCrossEntropy.apply(*tensors, targets, _LossOptions(rule, ids, trains, hits, keeps_gradients))  # type: ignore[no-untyped-call]
         return {"loss": rule.with_balancing(loss, output)}
 
     # The hook runs before FSDP's, which frees the output layer and looks for the tensors to backpropagate from.
     with replaced_forward(head, keep_input), model.register_forward_hook(replace_output, prepend=True):
         return model(**inputs, **options)["loss"]
+
+
+def _may_keep_gradients(model: nn.Module, states: Tensor) -> bool:
+    """Adding each slice's product to a float32 sum rewrites that sum, which takes a GPU longer than the product.
+
+    Only bfloat16 avoids that. float32 adds within the product, and float16 could overflow in one long product. A model
+    that recomputes its activations has no memory to spare.
+    """
+    if compute_dtype(states) != torch.bfloat16:
+        return False
+    return not any(vars(each).get("gradient_checkpointing") for each in model.modules())
 
 
 @contextmanager
@@ -184,12 +199,14 @@ class _SlicedCrossEntropy(torch.autograd.Function):
         targets: Tensor,
         options: _LossOptions,
     ) -> Tensor:
-        rule, own_ids, trains, hits = options
+        rule, own_ids, trains, hits, keeps_gradients = options
         dtype, count = compute_dtype(states), max(1, len(targets))
         of_states, of_weight, of_bias, of_own_rows = ctx.gradients = [
             torch.zeros_like(each, dtype=torch.float32) if trains and each is not None and each.requires_grad else None
-            for each in (states, weight, bias, own_rows)
+            for each in (states, None if keeps_gradients else weight, bias, own_rows)
         ]
+        of_logits = states.new_empty((len(targets), len(weight)), dtype=dtype) if keeps_gradients else None
+        ctx.kept = None if of_logits is None else (of_logits, states.detach())
         ctx.factor = rule.scale / count  # applied in float32 later, so that float16 does not underflow
         total, length = states.new_zeros((), dtype=torch.float32), slice_length(len(weight), on_cpu=states.is_cpu)
         with torch.autocast(states.device.type, enabled=False):
@@ -207,7 +224,8 @@ class _SlicedCrossEntropy(torch.autograd.Function):
                     logits[:, ids] += rows @ own_rows.T
                 if hits is not None:
                     hits.append(logits.argmax(dim=1) == labels[:, 0])
-                loss, gradient = _slice_loss(logits, labels, rule, trains)
+                out = logits if of_logits is None else of_logits[start : start + length]
+                loss, gradient = _slice_loss(logits, labels, rule, trains, out)
                 total += loss
                 if of_states is not None:
                     of_states[start : start + length] = project_back(gradient, weight)
@@ -219,7 +237,7 @@ class _SlicedCrossEntropy(torch.autograd.Function):
                     _add_product_(of_weight, gradient.T, rows)
                 if of_bias is not None:
                     of_bias += gradient.sum(dim=0, dtype=torch.float32)
-                del logits, gradient
+                del logits, gradient, out
         return total / count
 
     @staticmethod
@@ -227,11 +245,20 @@ class _SlicedCrossEntropy(torch.autograd.Function):
         gradients, ctx.gradients = ctx.gradients, None
         if gradients is None:
             raise RuntimeError("the sliced loss allows one backward pass; use the model's own loss for retain_graph")
-        return *(None if each is None else each.mul_(of_loss * ctx.factor) for each in gradients), None, None
+        factor = of_loss * ctx.factor
+        of_states, of_weight, *others = (None if each is None else each.mul_(factor) for each in gradients)
+        if ctx.kept is not None:
+            of_logits, states = ctx.kept
+            ctx.kept = None
+            of_weight = of_logits.T @ (states.float() * factor).to(of_logits.dtype)
+        return of_states, of_weight, *others, None, None
 
 
-def _slice_loss(logits: Tensor, labels: Tensor, rule: _OutputRule, trains: bool) -> tuple[Tensor, Tensor]:
-    """Return the summed loss and, in training, its gradient divided by `rule.scale`. Overwrites `logits`."""
+def _slice_loss(logits: Tensor, labels: Tensor, rule: _OutputRule, trains: bool, out: Tensor) -> tuple[Tensor, Tensor]:
+    """Return the summed loss and, in training, its gradient divided by `rule.scale`. Overwrites `logits`.
+
+    A half-precision gradient is written to `out`.
+    """
     final = rule.apply_(logits.float())
     result = torch.log_softmax(final, dim=1)
     loss = -result.gather(1, labels).sum()
@@ -240,7 +267,7 @@ def _slice_loss(logits: Tensor, labels: Tensor, rule: _OutputRule, trains: bool)
     result.exp_().scatter_add_(1, labels, result.new_full(labels.shape, -1))
     if rule.cap is not None:
         result.addcmul_(result, final.square_(), value=-(rule.cap**-2))
-    return loss, result if logits.dtype == result.dtype else logits.copy_(result)
+    return loss, result if logits.dtype == result.dtype else out.copy_(result)
 
 
 def _add_product_(total: Tensor, left: Tensor, right: Tensor) -> None:
