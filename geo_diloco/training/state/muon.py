@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from functools import partial
+from itertools import filterfalse
 from typing import Any
 
 import torch
@@ -50,30 +52,36 @@ class PortableMuon(Muon):
     @torch.no_grad()
     def step(self, closure: None = None) -> None:  # type: ignore[override]
         for group in self.param_groups:
-            for parameter in group["params"]:
-                if parameter.grad is not None:
-                    self._update(parameter, parameter.grad, group)
+            trained = [each for each in group["params"] if each.grad is not None]
+            for parameter in filterfalse(is_dtensor, trained):
+                _apply(parameter, _orthogonalize(self._direction(parameter, group), group), group)
+            if sharded := list(filter(is_dtensor, trained)):
+                self._update_shards(sharded, group)
 
-    def _update(self, parameter: Tensor, gradient: Tensor, group: dict[str, Any]) -> None:
+    def _update_shards(self, parameters: list[Tensor], group: dict[str, Any]) -> None:
+        from geo_diloco.training.state.sharded_matrices import map_matrices  # slow to import
+
+        direction = partial(self._direction, group=group)
+        for parameter, update in map_matrices(partial(_orthogonalize, group=group), parameters, direction):
+            _apply(parameter, update, group)
+
+    def _direction(self, parameter: Tensor, group: dict[str, Any]) -> Tensor:
+        """Update the momentum, and return this rank's part of the matrix to orthogonalize."""
+        assert parameter.grad is not None
         state = self.state[parameter]
         if "momentum_buffer" not in state:
-            state["momentum_buffer"] = torch.zeros_like(gradient)
-        average = state["momentum_buffer"].lerp_(gradient, 1 - group["momentum"])
-        direction: Any = gradient.lerp(average, group["momentum"])
-        if has_native_bfloat16(parameter.device):
-            direction = direction.bfloat16()
-        if is_dtensor(parameter):
-            from torch.distributed.tensor import distribute_tensor  # slow to import
+            state["momentum_buffer"] = torch.zeros_like(parameter.grad)
+        gradient = local_part(parameter.grad)
+        average = local_part(state["momentum_buffer"]).lerp_(gradient, 1 - group["momentum"])
+        direction = gradient.lerp(average, group["momentum"])
+        return direction.bfloat16() if has_native_bfloat16(parameter.device) else direction
 
-            whole = _orthogonalize(direction.full_tensor(), group)  # on every rank, one matrix at a time
-            mesh, placements = direction.device_mesh, direction.placements
-            update = distribute_tensor(whole, mesh, placements, src_data_rank=None).to_local()
-        else:
-            update = _orthogonalize(direction, group)
-        rate = float(group["lr"])
-        if (weight := local_part(parameter)).numel():
-            weight.mul_(1 - rate * group["weight_decay"])
-            weight.add_(update, alpha=-rate * 0.2 * math.sqrt(max(parameter.shape)))
+
+def _apply(parameter: Tensor, update: Tensor, group: dict[str, Any]) -> None:
+    rate = float(group["lr"])
+    if (weight := local_part(parameter)).numel():
+        weight.mul_(1 - rate * group["weight_decay"])
+        weight.add_(update, alpha=-rate * 0.2 * math.sqrt(max(parameter.shape)))
 
 
 class MuonWithAdamW(Optimizer):
