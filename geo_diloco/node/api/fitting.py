@@ -43,6 +43,7 @@ class PeerFitting:
         self.device = claim_device(config.device)
         self.dtype = pick_dtype(config.dtype, self.device)
         self.is_fitted = False
+        self.replicas = 1
         self._plan: TrainingPlan | None = None
         self._session = session
         self._config_before_fit: PeerConfig | None = None
@@ -55,10 +56,10 @@ class PeerFitting:
 
     @property
     def placement(self) -> Placement:
-        """Where the plan puts a LoRA run's base."""
+        """Where the plan puts the model."""
         is_streamed = self._plan is not None and self._plan.work.streamed
         streaming = Streaming(self._session.run_dir.root) if is_streamed else None
-        return Placement(self.device, self.dtype, self.config.quantize_base, streaming)
+        return Placement(self.device, self.dtype, self.config.quantize_base, streaming, self.replicas)
 
     @property
     def smallest_step(self) -> int:
@@ -87,14 +88,15 @@ class PeerFitting:
         self._adopt(plan, manifest, layout, world_size)
         return True
 
-    def use(self, settings: dict[str, Any]) -> None:
+    def use(self, settings: dict[str, Any], replicas: int) -> None:
         """Put the settings of a plan into force."""
+        self.replicas = replicas
         self.config = self.config.model_copy(update=settings)
         self.is_fitted = True
         self.dtype = pick_dtype(self.config.dtype, self.device)
 
     def _adopt(self, plan: TrainingPlan, manifest: RunManifest, layout: Layout, world_size: int) -> None:
-        self.use(plan.settings())
+        self.use(plan.settings(), plan.work.replicas)
         self._plan = plan
         if plan.work.on_cpu:
             keep_free_memory()

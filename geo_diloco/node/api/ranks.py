@@ -110,19 +110,19 @@ class DistributedPeer(Peer):
         return super().status() if self._group.is_leader else self._relay.fetch_status()
 
     def prepare(self, *, fit: bool = False) -> None:
-        def prepare(_: object) -> tuple[Layout, dict[str, Any]]:
+        def prepare(_: object) -> tuple[Layout, dict[str, Any], int]:
             Peer.prepare(self, fit=fit)
             if fit and self.device.type != "cpu" and self._batches_per_step > 1:
                 self._session.log.note("ranks", f"each step takes {self._batches_per_step} of the manifest's batches")
-            return self.layout, {name: getattr(self.config, name) for name in CHOICES}
+            return self.layout, {name: getattr(self.config, name) for name in CHOICES}, self._fitting.replicas
 
         if fit and self.config.parallel == "fsdp":
             from geo_diloco.training.distributed.parallel import check_fsdp_support  # slow to import
 
             check_fsdp_support()
-        self._layout, settings = self._call("peer.prepare", prepare)
+        self._layout, settings, replicas = self._call("peer.prepare", prepare)
         if fit:
-            self._fitting.use(settings)
+            self._fitting.use(settings, replicas)
 
     def learner(self, model: nn.Module, optimizer: Optimizers, *, sets_learning_rate: bool = True) -> Learner:
         view = model

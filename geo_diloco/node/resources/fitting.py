@@ -26,6 +26,8 @@ from geo_diloco.training.models.frozen import Placement, Streaming, has_quantize
 
 USABLE_SHARE = 0.9
 """The fraction of free memory that a plan may use, if any fits. The rest is for fragmentation and kernel workspaces."""
+UNKNOWN_MODEL_SHARE = 0.5
+"""The fraction within which a factory's model, whose activations are unknown, must fit to be sharded by node."""
 RESERVE_BYTES = 500_000_000
 """What no plan may take of a GPU: the driver loads kernels and workspaces only after free memory has been read."""
 CPU_TOKENS_MAX = 1024
@@ -68,6 +70,8 @@ class TrainingPlan:
             "activation checkpointing" if self.work.checkpointing else "no activation checkpointing",
             *(["base model in 4 bits"] if self.work.quantized else []),
         ]
+        if self.work.replicas > 1:
+            parts.append(f"{self.work.replicas} copies of the model, each on {self.work.shards} rank(s)")
         text = f"{', '.join(parts)}; needs about {size_text(self.needed_bytes)} of {size_text(max(0, self.free_bytes))}"
         return text if self.stream is None else f"{text}; {self.stream}"
 
@@ -180,7 +184,20 @@ def choose_plan(
     """Return the fastest plan that fits `free_bytes`, or else the smallest. Settings that were given stay."""
     dtype, base = _base_workload(manifest, config, device)
     forms = _base_forms(manifest, config, base)
+    share = UNKNOWN_MODEL_SHARE if manifest.model.config is None else USABLE_SHARE
+    for replicas in _replica_counts(base, config):
+        plan = _plan_of(manifest, layout, config, dtype, replace(base, replicas=replicas), free_bytes)
+        if plan.needed_bytes <= share * free_bytes:
+            return plan
     return _first_that_fits(_plan_of(manifest, layout, config, dtype, form, free_bytes) for form in forms)
+
+
+def _replica_counts(base: Workload, config: PeerConfig) -> list[int]:
+    """Return the ways to divide the nodes among several copies, the most first. Only gradients pass between copies."""
+    nodes, uneven = divmod(base.ranks, resources.num_local_ranks(config))
+    if uneven or not base.is_sharded:
+        return []
+    return [count for count in range(nodes, 1, -1) if nodes % count == 0]
 
 
 def _base_workload(manifest: RunManifest, config: PeerConfig, device: torch.device) -> tuple[str, Workload]:

@@ -40,8 +40,14 @@ class Workload:
     streamed: bool = False
     ranks: int = 1
     is_sharded: bool = False
+    replicas: int = 1
+    """How many groups of the ranks each shard a whole copy."""
     on_cpu: bool = True
     fused_attention: bool = True
+
+    @property
+    def shards(self) -> int:
+        return self.ranks // self.replicas if self.is_sharded else 1
 
 
 _ONE_ROW = Workload(rows=1, micro_batch=1)
@@ -62,10 +68,9 @@ class ModelMemory:
 
     def training_bytes(self, work: Workload) -> int:
         """Return one rank's peak: its state, and the most that a forward and backward pass add."""
-        shards = work.ranks if work.is_sharded else 1
-        gradients = 4 * self._count // shards
+        gradients = 4 * self._count // work.shards
         total = self.state_bytes(work)
-        if shards > 1:
+        if work.is_sharded:
             total += self._gathered_bytes()
         elif work.ranks > 1:  # DDP's gradient buckets
             total += gradients
@@ -74,7 +79,7 @@ class ModelMemory:
         rows, each = min(work.micro_batch, work.rows), self._activations(work)
         head = 0 if self._spec.lora else 4 * self._vocabulary * self._width
         saved = rows * (each.checkpointed if work.checkpointing else each.saved)
-        if work.is_half and not work.checkpointing and shards == 1:  # autocast's copy of each trained matrix
+        if work.is_half and not work.checkpointing and not work.is_sharded:  # autocast's copy of each trained matrix
             saved += 2 * sum(_size(spec) for spec in self._trained if not spec.embedding)
         in_layer = rows * (3 * each.largest + work.checkpointing * each.layer) + self._matrix_workspace(work)
         earlier = gradients if rows < work.rows else 0
@@ -95,7 +100,7 @@ class ModelMemory:
         """Return the size of one rank's weights and optimizer state, which a pause moves to main memory."""
         muon = self._manifest.inner.optimizer == "muon"
         one_moment = sum(_size(each) for each in self._trained if muon and len(each.shape) == 2 and not each.embedding)
-        return (12 * self._count - 4 * one_moment + self.frozen_bytes(work)) // (work.ranks if work.is_sharded else 1)
+        return (12 * self._count - 4 * one_moment + self.frozen_bytes(work)) // work.shards
 
     def frozen_bytes(self, work: Workload) -> int:
         """Return the size of a LoRA run's base, frozen towers and buffers."""
@@ -206,6 +211,8 @@ class ModelMemory:
         cast = 2 * head if work.is_half and self._spec.lora is None else 0
         expanded = 4 * min(head, EXPANDED_MAX) if self._expands_base(work) else 0
         logits = (10 if work.is_half else 8) * positions * self._vocabulary
+        if cast and not work.checkpointing:  # the logits' gradients are kept, and the output layer's comes after them
+            logits += max(0, 2 * tokens * self._vocabulary - 4 * head)
         return logits + 12 * tokens * self._width + cast + expanded
 
     def _gathered_bytes(self) -> int:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 
 import torch
@@ -18,19 +18,25 @@ from geo_diloco.errors import ConfigError, ModelError
 from geo_diloco.training.chat.batch import Batch, loss_weight
 from geo_diloco.training.distributed.group import TIMEOUT
 from geo_diloco.training.learner.step import Learner
+from geo_diloco.training.state.fsdp import fsdp_modules
 
 LossFunction = Callable[[nn.Module, Batch], Tensor]
 
 
-def shard_model(model: nn.Module, device: torch.device, dtype: torch.dtype = torch.float32) -> None:
+def shard_model(model: nn.Module, device: torch.device, dtype: torch.dtype = torch.float32, replicas: int = 1) -> None:
     """Apply FSDP2 in place. Blocks move to the device one at a time, so it never holds all of them.
 
-    Parameters are gathered in `dtype`, and gradients are reduced in float32.
+    Parameters are gathered in `dtype`, and gradients are reduced in float32. With several `replicas`, that many groups
+    of consecutive ranks each shard their own copy (HSDP).
     """
     check_fsdp_support()
     policy = MixedPrecisionPolicy() if dtype == torch.float32 else MixedPrecisionPolicy(dtype, torch.float32)
     _check_shardable(model)
-    mesh = init_device_mesh(device.type, (dist.get_world_size(),))
+    shards = dist.get_world_size() // replicas
+    if replicas == 1:
+        mesh = init_device_mesh(device.type, (shards,))
+    else:
+        mesh = init_device_mesh(device.type, (replicas, shards), mesh_dim_names=("replicate", "shard"))
     uses = _parameter_uses(model)
     for block in _blocks(model):
         own = _parameter_uses(block)
@@ -104,6 +110,7 @@ class ParallelPasses:
         self._over_memory = False
         self._group = dist.new_group(backend="gloo", timeout=TIMEOUT)  # does not wait for the accelerator
         self._loss: nn.Module = _Loss(learner.model, loss)
+        self._sharded = fsdp_modules(learner.model)
         self._used: dict[Tensor, bool] = {}
         """For each sharded parameter, whether this rank has computed a gradient for it in this batch."""
         if isinstance(learner.model, FSDPModule):
@@ -141,18 +148,28 @@ class ParallelPasses:
             if index and self._learner.should_stop():
                 return None
             if index and any(self._gather(len(self._learner.control.pause_reasons))[0]):
-                if isinstance(self._loss, DistributedDataParallel):
-                    self._loss(batch[:1]).backward()  # only a reduction clears DDP's record of the used parameters
+                # Only a reduction clears DDP's record of the used parameters, and HSDP's partial sums.
+                with self._reducing(is_last=True):
+                    self._loss(batch[:1]).backward()
                 return None
-            # FSDP reduces after every pass: deferring that would keep the full gradient on each rank.
-            module, is_last = self._loss, index == count - 1
-            with module.no_sync() if isinstance(module, DistributedDataParallel) and not is_last else nullcontext():
+            with self._reducing(is_last=index == count - 1):
                 # A rank that has run out of sequences takes part with a weight of zero.
-                loss = module(part if len(part) else batch[:1]) * loss_weight(part)
+                loss = self._loss(part if len(part) else batch[:1]) * loss_weight(part)
                 # Both wrappers divide by the number of ranks.
                 self._scale(loss * (len(sizes) / total_weight)).backward()  # type: ignore[no-untyped-call]
             losses.append(loss.detach())
         return torch.stack(losses).sum() / loss_weight(batch)
+
+    def _reducing(self, *, is_last: bool) -> AbstractContextManager[object]:
+        """Reduce between the copies of the model only in a step's last pass.
+
+        Within a copy, FSDP reduces after every pass: deferring that would keep the full gradient on each rank.
+        """
+        if isinstance(self._loss, DistributedDataParallel) and not is_last:
+            return self._loss.no_sync()
+        for module in self._sharded:
+            module.set_requires_all_reduce(is_last, recurse=False)
+        return nullcontext()
 
     def _track_gradients(self, model: nn.Module) -> None:
         """Hook the gathered parameters, which FSDP creates once and uses in every pass."""

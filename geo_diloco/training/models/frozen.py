@@ -43,13 +43,15 @@ class Streaming:
 
 @dataclass(frozen=True)
 class Placement:
-    """Where a frozen base is loaded, and how it is used."""
+    """Where a model is loaded, and how its frozen base is used."""
 
     device: torch.device = torch.device("cpu")  # noqa: RUF009 - immutable
     dtype: torch.dtype = torch.float32
     """The dtype of the computation. With float32, matrices keep the precision in which they were stored."""
     quantize: bool = False
     streaming: Streaming | None = None
+    replicas: int = 1
+    """With FSDP, how many groups of ranks each shard a whole copy."""
 
 
 class FrozenLinear(nn.Linear):

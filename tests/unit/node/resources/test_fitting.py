@@ -65,6 +65,20 @@ def chosen(run, **flags):
     return tuple(fit_learner(*run, PeerConfig(**flags)).settings().values())
 
 
+def test_fsdp_shards_over_as_few_nodes_as_hold_the_model(card, monkeypatch):
+    monkeypatch.setattr(resources, "launched_ranks", lambda **_: 8)
+    monkeypatch.setenv("LOCAL_WORLD_SIZE", "2")
+    run = recipe("Llama-3.2-1B", lora=True, layers=4)
+    assert fit_learner(*run, PeerConfig(parallel="ddp")).work.replicas == 1
+    assert "4 copies of the model, each on 2 rank(s)" in str(fit_learner(*run, PeerConfig(parallel="fsdp")))
+    shards = []
+    with pytest.raises(ResourceError):
+        for card.free in range(8 * GB, 0, -GB // 10):
+            shards.append(fit_learner(*run, PeerConfig(parallel="fsdp")).work.shards)
+    assert shards == sorted(shards)
+    assert set(shards) == {2, 4, 8}
+
+
 def test_the_micro_batch_shrinks_first_then_activations_are_recomputed_then_the_base_is_quantized_and_streamed(card):
     run, seen = recipe("Llama-3.2-1B", lora=True, layers=4), []
     streamed = []
