@@ -231,7 +231,7 @@ def _build_model(peer: TrainingPeer) -> nn.Module:
         return peer.build_model(initialize=False, **options).to(peer.device)
     from geo_diloco.training.distributed.parallel import shard_model  # slow to import
 
-    shard = partial(shard_model, device=peer.device, dtype=peer.dtype)
+    shard = partial(shard_model, device=peer.device, dtype=peer.dtype, replicas=peer._placement.replicas)
     return peer.build_model(initialize=False, shard=shard, **options)
 
 
