@@ -113,6 +113,9 @@ class Policies:
     carries_late_steps: bool = _since(9)
     """The limit on the carry leaves room for the steps that a learner took while its delta was being merged."""
 
+    rests_learners: bool = _since(10)
+    """Measurements and audits by learners are spaced by the pauses that those report."""
+
 
 _FIRST_REVISIONS: dict[str, int] = {each.name: each.metadata["since"] for each in fields(Policies)}
 

@@ -515,6 +515,8 @@ class RequestEvaluated:
 
     seq: Seq
     loss: float | None
+    paused_ms: int = field(default=0, metadata=OPTIONAL, repr=False)
+    """For how long a learner stopped training for it, or 0 if that is unknown."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -414,6 +414,8 @@ class EvaluationReport:
     kind: Literal["evaluation_report"] = "evaluation_report"
     seq: Seq
     loss: float | None
+    paused_ms: int = field(default=0, metadata=OPTIONAL, repr=False)
+    """For how long a learner stopped training for it, or 0 if that is unknown."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -684,6 +686,8 @@ class Audited:
 
     fragment: FragmentId
     losses: tuple[float | None, ...]
+    paused_ms: int = field(default=0, metadata=OPTIONAL, repr=False)
+    """For how long a learner stopped training for it, or 0 if that is unknown."""
 
 
 @dataclass(frozen=True, slots=True)

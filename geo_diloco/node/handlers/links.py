@@ -21,7 +21,17 @@ from geo_diloco.protocol.access import Rights
 from geo_diloco.protocol.ballots import Append, Need, Refuse
 from geo_diloco.protocol.effects import CloseConnection, Send
 from geo_diloco.protocol.events import Connected, Disconnected, Received
-from geo_diloco.protocol.messages import CollectorTable, Envelope, Goodbye, Hello, LearnerLoss, Message, Progress
+from geo_diloco.protocol.messages import (
+    AuditReport,
+    CollectorTable,
+    Envelope,
+    EvaluationReport,
+    Goodbye,
+    Hello,
+    LearnerLoss,
+    Message,
+    Progress,
+)
 from geo_diloco.runtime.driver import Driver, Interpreter
 from geo_diloco.runtime.net.control import CLOSE_PROTOCOL, ControlLink
 from geo_diloco.runtime.wire.identity import Identity
@@ -309,6 +319,12 @@ class Links:
             effect = replace(effect, message=replace(effect.message, has_ended=False))
         if isinstance(effect.message, Progress) and not (link.release and link.release.knows_accelerators):
             effect = replace(effect, message=replace(effect.message, is_accelerated=False))
+        knows_pauses = link.release and link.release.knows_pauses
+        if isinstance(effect.message, EvaluationReport) and not knows_pauses:
+            effect = replace(effect, message=replace(effect.message, paused_ms=0))
+        if isinstance(effect.message, AuditReport) and not knows_pauses:
+            result = replace(effect.message.result, paused_ms=0)
+            effect = replace(effect, message=replace(effect.message, result=result))
         if isinstance(effect.message, CollectorTable) and link.release and link.release.is_before(RELAY_SINCE):
             # Such a peer would never get a relayed collector's updates, because it does not ask the syncer instead.
             reachable = tuple(each for each in effect.message.collectors if not is_relayed(each.address))

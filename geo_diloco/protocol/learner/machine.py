@@ -734,7 +734,7 @@ class LearnerMachine:
         return [EvaluateRequest(replace(request, sequences=sequences))]
 
     def request_evaluated(self, event: RequestEvaluated) -> list[Effect]:
-        report = EvaluationReport(seq=event.seq, loss=event.loss)
+        report = EvaluationReport(seq=event.seq, loss=event.loss, paused_ms=event.paused_ms)
         return self._send_if_connected(report) if self.limit.syncer_sets_limits else []
 
     def audit_requested(self, request: AuditRequest) -> list[Effect]:

@@ -8,6 +8,7 @@ from statistics import median_low
 from geo_diloco.manifest import MonoMs, PeerId
 from geo_diloco.protocol.effects import Audit, MergeInput
 from geo_diloco.protocol.events import Audited
+from geo_diloco.protocol.rests import Rest
 from geo_diloco.protocol.screening.conduct import HARM_BAD, STRIKES_PER_AUDIT, Conduct
 from geo_diloco.protocol.screening.evidence import DeltaEvidence
 
@@ -23,8 +24,13 @@ CHANGES_KEPT = 8
 class Auditor:
     """Runs one audit at a time. No round waits for it: a finding applies to the learner's later work."""
 
-    def __init__(self, is_live: Callable[[PeerId], bool], *, is_legacy: bool) -> None:
-        """`is_legacy` selects the rules before core revision 3, for old tapes."""
+    def __init__(
+        self, is_live: Callable[[PeerId], bool], progress: Callable[[], float], *, is_legacy: bool, rests: bool
+    ) -> None:
+        """`is_legacy` selects the rules before core revision 3, for old tapes. `rests` is a policy too."""
+        self._progress = progress
+        self._rests = rests
+        self._rest = Rest()
         self._is_live, self._is_legacy = is_live, is_legacy
         self._number = 0
         self._began = self._next_at = 0
@@ -35,6 +41,9 @@ class Auditor:
     def request(self, deltas: Sequence[DeltaEvidence], conduct: Mapping[PeerId, Conduct], now: MonoMs) -> list[Audit]:
         """Request an audit of the deltas whose learners have waited longest for one, if the time budget allows."""
         if self._pending or now < self._next_at:
+            return []
+        is_needed = any(conduct[each.peer].awaits_audit for each in deltas)
+        if not (is_needed or self._rest.is_over(now, self._progress())):
             return []
 
         def waited(delta: DeltaEvidence) -> int:
@@ -59,6 +68,9 @@ class Auditor:
 
     def learners_finished(self, results: Sequence[Audited], now: MonoMs) -> None:
         """Take the lower median of learners' results. One learner's word can withhold work, but not exclude anybody."""
+        if self._rests:
+            pauses_ms = [min(each.paused_ms, now - self._began) for each in results]
+            self._rest = Rest.after(pauses_ms, now, self._progress())
         self._conclude(results, now, is_trusted=False)
 
     def _conclude(self, results: Sequence[Audited], now: MonoMs, *, is_trusted: bool) -> None:

@@ -93,6 +93,12 @@ class Conduct:
     def is_opposed(self) -> bool:
         return self.cosine < CONFLICT_COSINE
 
+    @property
+    def awaits_audit(self) -> bool:
+        """Whether the learner is new or under suspicion, so that an audit is worth the other learners' time."""
+        seems_harmful = self.harm > HARM_WITHHELD / 2 or (self.raises_loss and self.is_opposed)
+        return self.audited < 0 or self.probation > 0 or seems_harmful
+
     def judge(
         self, delta: DeltaEvidence, typical: TypicalDelta, *, has_record: bool, is_exempt: bool, is_first_or_last: bool
     ) -> tuple[Grade, Text]:

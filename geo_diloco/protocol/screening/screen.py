@@ -79,7 +79,12 @@ class Screen:
         self.set_interval(rules)
         self.fragments: defaultdict[FragmentId, FragmentEvidence] = defaultdict(FragmentEvidence)
         self.conduct: dict[PeerId, Conduct] = {}
-        self.auditor = Auditor(lambda peer: rate(peer) > 0, is_legacy=self._is_legacy)
+        self.auditor = Auditor(
+            lambda peer: rate(peer) > 0,
+            lambda: self._ledger.progress,
+            is_legacy=self._is_legacy,
+            rests=rules.policies.rests_learners,
+        )
         self._signals: deque[bool] = deque(maxlen=SIGNALS_KEPT)
 
     def set_interval(self, rules: RunRules) -> None:

@@ -13,13 +13,14 @@ from geo_diloco.manifest import EvalSpec, MonoMs, PeerId
 from geo_diloco.protocol.chain.ledger import Ledger
 from geo_diloco.protocol.effects import Effect, HoldWeights, KeepLearnerLoss, Send
 from geo_diloco.protocol.messages import EVALUATORS_MAX, EvaluationReport, EvaluationRequest, LearnerLoss, Message
+from geo_diloco.protocol.rests import Rest
 from geo_diloco.protocol.syncer.membership import Member, Membership
 
 REQUEST_TIMEOUT_MS = 300_000
 GATHER_MS = 15_000
 """How long a new syncer waits for three offers, since learners find it one by one."""
 PERIOD_FACTOR = 10
-"""The next request follows after this many times the duration of the last, which bounds a learner's share of time."""
+"""The next request follows no sooner than this many times the duration of the last, even if a `Rest` ends early."""
 FINAL_ATTEMPTS_MAX = 2
 LOSS_MAX = 1e6
 
@@ -27,7 +28,10 @@ LOSS_MAX = 1e6
 class Delegation:
     """Requests and combines the learners' measurements in one term."""
 
-    def __init__(self, ledger: Ledger, membership: Membership) -> None:
+    def __init__(self, ledger: Ledger, membership: Membership, *, rests: bool = True) -> None:
+        self._rests = rests
+        self._rest = Rest()
+        self._pauses_ms: list[int] = []
         self._ledger = ledger
         self._membership = membership
         self.is_wanted = False
@@ -115,6 +119,7 @@ class Delegation:
         )
         self._is_abandoned = False
         self._losses = {}
+        self._pauses_ms = []
         self._asked_at = now
         self.deadline = MonoMs(now + REQUEST_TIMEOUT_MS)
         self._final_attempts = self._final_attempts + 1 if is_final else 0
@@ -124,7 +129,8 @@ class Delegation:
         if self._asked_at is None:
             return self._has_gathered(now)
         period_ms = max(1000 * spec.every_seconds, PERIOD_FACTOR * self._took_ms)
-        return spec.every_seconds > 0 and now - self._asked_at >= period_ms
+        has_rested = self._rest.is_over(now, self._ledger.progress)
+        return spec.every_seconds > 0 and has_rested and now - self._asked_at >= period_ms
 
     def _has_gathered(self, now: MonoMs) -> bool:
         """Whether to stop waiting for offers. The loss before training cannot wait, since the first step changes it."""
@@ -140,6 +146,7 @@ class Delegation:
         member.is_evaluating = member.missed_evaluation = False
         if member.is_accelerated and self._request.commits == 0:
             member.answers_after_step = member.step
+        self._pauses_ms.append(report.paused_ms)
         loss = report.loss
         self._losses[member.peer] = loss if loss is not None and 0 <= loss <= LOSS_MAX else math.inf
 
@@ -168,6 +175,9 @@ class Delegation:
             if has_other or lacks_first_loss:
                 self._asked_at = None  # the next attempt need not wait
             return None
+        if self._rests:
+            pauses_ms = [min(each, self._took_ms) for each in self._pauses_ms]
+            self._rest = Rest.after(pauses_ms, now, self._ledger.progress)
         self._measured_commits = request.commits
         loss = median_high(self._losses.values())
         peers = tuple(sorted(self._losses))

@@ -135,7 +135,7 @@ class SyncerMachine:
         self._stop_rule = StopRule(rules, stretch_of(ledger.amended))
         self.amendment_queue = AmendmentQueue(term_info.run, manifest_rules, ledger, self._stop_rule)
         self._evaluation_schedule = EvaluationSchedule(rules.evaluation)
-        self.delegation = Delegation(ledger, self._membership)
+        self.delegation = Delegation(ledger, self._membership, rests=rules.policies.rests_learners)
         self.audit_panel = AuditPanel()
         self.deadline: MonoMs | None = None
 

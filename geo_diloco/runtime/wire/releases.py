@@ -120,6 +120,11 @@ class PeerRelease:
         return not self.is_before("0.12.0")
 
     @property
+    def knows_pauses(self) -> bool:
+        """Whether the release accepts `paused_ms` in the report of a measurement or an audit."""
+        return not self.is_before("0.14.0")
+
+    @property
     def knows_accelerators(self) -> bool:
         """Whether the release accepts a `Progress` that says that the learner has an accelerator."""
         return not self.is_before("0.13.0")

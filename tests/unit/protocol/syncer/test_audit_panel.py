@@ -18,7 +18,8 @@ HARMFUL = replace(QUIET, loss=2.4)
 class GpuRounds(Rounds):
     """`verdict` is what the odd learner says of a delta. It may be None, for a learner that never answers."""
 
-    def __init__(self, size, verdict=lambda peer, loss: loss, with_gpu=PEERS):
+    def __init__(self, size, verdict=lambda peer, loss: loss, with_gpu=PEERS, paused_ms=0):
+        self._paused_ms = paused_ms
         syncing = Syncing.founding(tokens_per_step=10)
         hear = syncing.hear
 
@@ -39,12 +40,15 @@ class GpuRounds(Rounds):
     def deliver(self, asked, works):
         effects = super().deliver(asked, works)
         self.own_audits += only(effects, Audit)
+        if self._paused_ms and said(effects, AuditRequest, ODD):
+            effects += self.syncing.pass_time(self._paused_ms)
         for peer in self.peers:
             for request in said(effects, AuditRequest, peer):
                 self.requests.append(request)
                 if verdict := (self._verdict if peer == ODD else lambda _, loss: loss):
                     losses = 2.0, *(verdict(each.peer, works[each.peer].loss) for each in request.audit.inputs)
-                    report = AuditReport(result=Audited(request.audit.fragment, losses), number=request.number)
+                    result = Audited(request.audit.fragment, losses, self._paused_ms)
+                    report = AuditReport(result=result, number=request.number)
                     self.syncing.hear(report, peer)
         return effects
 
@@ -63,6 +67,24 @@ def test_harmful_work_is_withheld_and_the_syncer_audits_only_without_gpus(size, 
 @pytest.mark.parametrize("size", [2, 3])
 def test_an_auditor_cannot_blame_another_learner(size):
     assert len(GpuRounds(size, blame_the_next).play(QUIET, QUIET, times=4)) == size
+
+
+def test_audits_take_half_a_percent_of_the_time_until_one_finds_harm():
+    rounds = GpuRounds(3, paused_ms=100)
+
+    def share_of_time(work):
+        began = rounds.syncing.now
+        rounds.requests.clear()
+        while rounds.syncing.now < began + 100_000:
+            merged = rounds.play(work, QUIET)
+        return (len(rounds.requests) / 3 - 1) * 100 / (rounds.syncing.now - began), set(merged)
+
+    share, merged = share_of_time(QUIET)
+    assert 0.002 < share <= 0.005
+    assert merged == set(PEERS[:3])
+    share, merged = share_of_time(HARMFUL)
+    assert 0.01 < share <= 0.1
+    assert merged == set(PEERS[1:3])
 
 
 def test_one_of_three_auditors_cannot_clear_itself():

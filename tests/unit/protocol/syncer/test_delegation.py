@@ -41,8 +41,10 @@ class Fleet:
     def ask(self, now=0, *, is_final=False):
         return receivers(self.delegation.request_if_due(EvalSpec(), now, is_final=is_final))
 
-    def answer(self, peer, loss):
-        self.delegation.reported(self.members[peer], EvaluationReport(seq=self.ledger.seq, loss=loss))
+    def answer(self, peer, loss, paused_ms=0):
+        self.delegation.reported(
+            self.members[peer], EvaluationReport(seq=self.ledger.seq, loss=loss, paused_ms=paused_ms)
+        )
 
 
 def receivers(effects):
@@ -83,7 +85,36 @@ def test_the_syncer_measures_if_no_learner_can():
     assert not Fleet(None, "none").delegation.is_in_charge
 
 
-def test_measuring_takes_a_tenth_of_the_time():
+def measured(*pauses_ms):
+    """Return a fleet whose answers came after ten seconds."""
+    fleet = Fleet(*["exact"] * len(pauses_ms))
+    for peer, paused_ms in zip(fleet.ask(), pauses_ms, strict=True):
+        fleet.answer(peer, 2.0, paused_ms)
+    fleet.delegation.conclude(10_000)
+    fleet.ledger.num_commits += 1
+    return fleet
+
+
+@pytest.mark.parametrize(
+    ("pauses_ms", "believed_ms"), [((1000, 2000, 1000), 2000), ((1000, 10**9, 1000), 3000), ((10**9,), 10_000)]
+)
+def test_measuring_takes_half_a_percent_of_the_slowest_plausible_learner(pauses_ms, believed_ms):
+    fleet = measured(*pauses_ms)
+    due = 10_000 + round(believed_ms / 0.005)
+    assert not fleet.ask(due - 1)
+    assert len(fleet.ask(due)) == len(pauses_ms)
+
+
+def test_a_short_run_keeps_its_curve_and_its_final_loss_by_three_learners():
+    fleet = measured(5000, 5000, 5000)
+    fleet.ledger.progress = 0.06
+    assert not fleet.ask(100_000)
+    fleet.ledger.progress = 0.07
+    assert fleet.ask(100_000) == "012"
+    assert measured(5000, 5000, 5000).ask(10_001, is_final=True) == "012"
+
+
+def test_measuring_takes_a_tenth_of_the_time_of_a_learner_that_reports_no_pause():
     fleet = Fleet("exact")
     fleet.ask()
     fleet.answer("0", 2.0)
