@@ -67,8 +67,9 @@ class DistributedPeer(Peer):
             if not group.is_leader:
                 self._run_dir = RunDir((self.config.run_dir or self._default_folder(root)).absolute())
                 self._apply_settings(config)
-            self._files = RankFiles(self._calls, root, self._run_dir.root)
             with rank_failures():
+                self._files = RankFiles(self._calls, root, self._run_dir.root)
+                group.forget_addresses()
                 self._assets = self._files.distribute(RunDir(root).assets, "assets")
             if group.is_leader:
                 self._note_arrangement(self._files)
@@ -140,7 +141,8 @@ class DistributedPeer(Peer):
         assert self._files is not None
         self._averager = GradientAverager(model, optimizer, self._group, lambda text: learner.warn("ranks", text))
         try:
-            state = DistributedState(view, optimizer, layout, self._calls, self._files)
+            has_room = UsageLimits(self.config, self._run_dir).has_room
+            state = DistributedState(view, optimizer, layout, self._calls, self._files, has_room)
             self._group.forget_addresses()
             self._call("peer.learner", start)
         except BaseException:

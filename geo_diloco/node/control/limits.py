@@ -10,12 +10,15 @@ from geo_diloco.common.observability import compared_sizes
 from geo_diloco.config import PeerConfig
 from geo_diloco.errors import ResourceError
 from geo_diloco.node.folder.rundir import RunDir
+from geo_diloco.node.machine.memory import available_memory, resident_memory
 from geo_diloco.system.processes import mapped_bytes
 from geo_diloco.training.lifecycle.heap import release_free_memory
 
 GRACE_S = 30.0
 """How long a limit may be exceeded, which gives a smaller micro-batch or pruning time to work."""
 DISK_EVERY_S = 10.0
+SPARE_SHARE = 0.75
+"""The share of the available memory that a copy may take if the peer can do without it."""
 
 
 class UsageLimits:
@@ -30,6 +33,13 @@ class UsageLimits:
 
     def over_memory(self) -> bool:
         return 0 < self._config.max_memory < self._memory_bytes()
+
+    def has_room(self, num_bytes: int, processes: int = 1) -> bool:
+        """Return whether this many processes like this one can each hold more bytes, even at a step's peak."""
+        current, peak = resident_memory(self._process.pid)
+        growth = num_bytes + max(0, peak - current)
+        exceeds_limit = 0 < self._config.max_memory < self._resident_bytes() + growth
+        return not exceeds_limit and processes * growth <= SPARE_SHARE * available_memory()
 
     def check(self, now: float) -> None:
         """Raise ResourceError if a limit has been exceeded for too long."""

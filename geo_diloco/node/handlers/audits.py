@@ -70,8 +70,10 @@ class AuditHandler:
         try:
             if proceed:
                 theta = self._model.fragment(order.fragment)
-                losses = self._losses(order, files, theta)
-                self._model.load_fragment(order.fragment, theta)  # an exception ends the measurement too
+                try:
+                    losses = self._losses(order, files, theta)
+                finally:  # a measurement that has run out of memory is repeated
+                    self._model.load_fragment(order.fragment, theta)
         finally:
             self._queued = None
             for file in files:

@@ -8,7 +8,8 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import nullcontext
+from contextlib import ExitStack, nullcontext
+from functools import partial
 from typing import TypeVar
 
 import torch
@@ -25,6 +26,7 @@ from geo_diloco.system.processes import lower_thread_priority
 from geo_diloco.training.chat.batch import Batch
 from geo_diloco.training.devices import free_memory, select_device
 from geo_diloco.training.evaluation.heldout import Evaluator
+from geo_diloco.training.evaluation.measuring import PassSettings, measure_loss
 from geo_diloco.training.evaluation.samples import ReportSampler
 from geo_diloco.training.lifecycle.heap import release_free_memory
 from geo_diloco.training.loop.builtin import mixed_precision
@@ -181,7 +183,7 @@ class EvaluationModel:
             return None
         try:
             if self.device.type == "cpu":
-                return measure(self.module)
+                return self._measure(measure, PassSettings(nullcontext))
             return self._loss_on_gpu(measure)
         finally:
             release_layers(self.module)
@@ -190,13 +192,21 @@ class EvaluationModel:
 
     def _loss_on_gpu(self, measure: Callable[[nn.Module], float | None]) -> float | None:
         select_device(self.device)
-        if self.dtype != torch.float32:
-            with fast_kernels(self.module), mixed_precision(self.device, self.dtype):
-                loss = measure(self.module)
-            if loss is not None or self.dtype != torch.float16:  # an overflow must not look like divergence
-                return loss
-        use_fast_attention(self.module)
-        return measure(self.module)
+        with ExitStack() as half_precision:
+
+            def use_float32() -> None:
+                half_precision.close()
+                use_fast_attention(self.module)
+
+            if self.dtype == torch.float32:
+                use_float32()
+            else:
+                half_precision.enter_context(fast_kernels(self.module))
+                half_precision.enter_context(mixed_precision(self.device, self.dtype))
+            return self._measure(measure, PassSettings(nullcontext, use_float32))
+
+    def _measure(self, measure: Callable[[nn.Module], float | None], passes: PassSettings) -> float | None:
+        return measure_loss(partial(measure, self.module), self.evaluator, self.device, passes)
 
     def close(self) -> None:
         """Abandon a running measurement at its next module. The process can't end before its threads have."""

@@ -88,12 +88,27 @@ def host_bytes(manifest: RunManifest, layout: Layout, role: Role, config: PeerCo
     if role == "learner":
         total += 3 * _buffer_bytes(4 * largest, config)  # fragments being sampled and adopted
         total += 16 * manifest.data.batch_size * manifest.data.sequence_length  # token ids, whatever the micro-batch
-        total += (num_local_ranks(config) - 1) * 4 * largest // (1 if config.parallel == "ddp" else _num_ranks(config))
+        total += _ranks_bytes(count, largest, config)
     elif role == "syncer":
         model = ModelMemory(manifest, layout)
         total += max(8 * largest * merge_threads(layout), _required_evaluation_bytes(model))
         total += model.server_bytes()
     return total
+
+
+def _ranks_bytes(count: int, largest: int, config: PeerConfig) -> int:
+    """Return what the ranks of the first node need for transfers and measurements.
+
+    During a measurement, a rank's own weights take the place of its gradients, except under DDP, which keeps those.
+    A checkpoint is copied only into memory that is spare at that time (`UsageLimits.has_room`).
+    """
+    if _num_ranks(config) == 1:
+        return 0
+    local_ranks = num_local_ranks(config)
+    if config.parallel == "ddp":
+        return (local_ranks - 1) * 2 * 4 * largest + 4 * count
+    anchors = 4 * count * (local_ranks - 1) // local_ranks  # the other ranks' shards of the run's weights
+    return 4 * 4 * largest + anchors  # with two buffers for each direction
 
 
 def _required_evaluation_bytes(model: ModelMemory) -> int:

@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from pathlib import Path
 from typing import Any
 
 import torch
-import torch.distributed as dist
 from safetensors import SafetensorError
 from torch import Tensor, nn
 from torch.optim import Optimizer
@@ -107,15 +105,3 @@ class SavedState:
     def _buffers(self) -> dict[str, Tensor]:
         persistent = {id(tensor) for tensor in self._model.state_dict(keep_vars=True).values()}
         return {f"buffer.{name}": each for name, each in plain_buffers(self._model).items() if id(each) in persistent}
-
-
-def write_shards(saved: SavedState, draft: Path, group: dist.ProcessGroup) -> list[str]:
-    """Write this rank's file into `draft`, and return what could not be stored. Rank 0 also writes the index.
-
-    Raises RunDirError on all ranks if one cannot write. The files are neither hashed nor synced yet.
-    """
-    from geo_diloco.training.checkpoint.shard_storage import save_shards
-
-    tensors, extra = saved.capture_rank()
-    save_shards(tensors, extra, draft, group)
-    return list(extra["not_saved"])

@@ -6,6 +6,7 @@ Importing DCP is slow, so import this module only when it is needed.
 
 from __future__ import annotations
 
+import math
 import warnings
 from collections.abc import Mapping
 from pathlib import Path
@@ -30,25 +31,28 @@ from torch.distributed.tensor import DTensor, Replicate
 from torch.futures import Future
 
 from geo_diloco.errors import RunDirError
-from geo_diloco.training.checkpoint.shard_files import ShardIndex, StoredShard, StoredTensor, rank_file
+from geo_diloco.numerics.buffers import zero_vector
+from geo_diloco.training.checkpoint.shard_files import INDEX, ShardIndex, StoredShard, StoredTensor, rank_file
 from geo_diloco.training.checkpoint.tensorfile import write_tensors
 
 _T = TypeVar("_T")
 _Files = Mapping[int, Mapping[str, Tensor]]
 
 
-def save_shards(tensors: Mapping[str, Tensor], extra: dict[str, Any], folder: Path, group: ProcessGroup) -> None:
-    """Write the state of all ranks. Collective; raises RunDirError on every rank if one cannot write.
+def divide_shards(tensors: Mapping[str, Tensor], extra: dict[str, Any], group: ProcessGroup) -> RankShards:
+    """Return what this rank must write of the state of all. Collective; raises RunDirError on every rank or on none.
 
     Plain tensors with the same name count as replicas and are written once.
     """
     state = {name: _reduced(tensor.detach()) for name, tensor in tensors.items()}
     planner = DefaultSavePlanner(flatten_state_dict=False, flatten_sharded_tensors=False)
+    shards = RankShards(group.rank(), extra)
     try:
-        save(state, storage_writer=_ShardWriter(folder, group.rank(), extra), planner=planner, process_group=group)
+        save(state, storage_writer=shards, planner=planner, process_group=group)
     except CheckpointException as error:
         rank, cause = _first_failure(error)
         raise RunDirError(f"rank {rank}: {cause}") from cause
+    return shards
 
 
 def load_shards(name: str, target: Tensor, stored: StoredTensor, files: _Files) -> None:
@@ -91,10 +95,41 @@ def _completed(result: _T) -> Future[_T]:
     return future
 
 
-class _ShardWriter(StorageWriter):
-    def __init__(self, folder: Path, rank: int, extra: dict[str, Any]) -> None:
-        self._folder, self._rank, self._extra = folder, rank, extra
+class RankShards(StorageWriter):
+    """Keeps the live tensors that DCP assigns to one rank, so that they can be written without collectives."""
+
+    def __init__(self, rank: int, extra: dict[str, Any]) -> None:
+        self._rank = rank
+        self._extra = extra
         self._plans: list[SavePlan] = []
+        self._tensors: dict[str, Tensor] = {}
+
+    @property
+    def num_bytes(self) -> int:
+        return sum(tensor.nbytes for tensor in self._tensors.values())
+
+    def stage(self) -> None:
+        """Copy the tensors to main memory, which `write` frees again. Training may then go on."""
+        lengths = [4 * math.ceil(tensor.nbytes / 16) for tensor in self._tensors.values()]  # aligned for any dtype
+        parts = zero_vector(sum(lengths)).split_with_sizes(lengths)
+        self._tensors = {
+            name: part.view(tensor.dtype)[: tensor.numel()].view(tensor.shape).copy_(tensor)
+            for (name, tensor), part in zip(self._tensors.items(), parts, strict=True)
+        }
+
+    def write(self, folder: Path) -> list[str]:
+        """Write this rank's file, and on rank 0 the index. Return their names. They are not synced yet."""
+        name = rank_file(self._rank)
+        try:
+            write_tensors(self._tensors, folder / name)
+        finally:
+            self._tensors.clear()
+        if self._rank:
+            return [name]
+        self._index().write(folder)
+        return [name, INDEX]
+
+    # ---- called by DCP
 
     def reset(self, checkpoint_id: object = None) -> None:
         """Do nothing, because the folder never changes."""
@@ -117,10 +152,13 @@ class _ShardWriter(StorageWriter):
         shards: dict[str, Any] = {item.index.fqn: planner.resolve_data(item) for item in plan.items}
         if len(shards) != len(plan.items):
             raise ValueError("a tensor with several shards on one rank cannot be stored")
-        write_tensors(shards, self._folder / rank_file(self._rank))
+        self._tensors = shards
         return _completed([])
 
     def finish(self, metadata: Metadata, results: list[list[WriteResult]]) -> None:
+        """Do nothing, because `write` adds the index."""
+
+    def _index(self) -> ShardIndex:
         tensors: dict[str, StoredTensor] = {}
         for rank, plan in enumerate(self._plans):
             for item in plan.items:
@@ -133,7 +171,7 @@ class _ShardWriter(StorageWriter):
                 if data.chunk.sizes.numel():
                     shard = StoredShard(rank=rank, offsets=list(data.chunk.offsets), sizes=list(data.chunk.sizes))
                     tensors[name].shards.append(shard)
-        ShardIndex(tensors=tensors, ranks=[plan.storage_data for plan in self._plans]).write(self._folder)
+        return ShardIndex(tensors=tensors, ranks=[plan.storage_data for plan in self._plans])
 
 
 class _ShardReader(StorageReader):

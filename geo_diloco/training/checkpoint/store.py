@@ -14,7 +14,8 @@ import hashlib
 import json
 import shutil
 import uuid
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -26,7 +27,7 @@ from torch import Tensor
 
 from geo_diloco import system
 from geo_diloco.errors import RunDirError
-from geo_diloco.training.checkpoint.shard_files import INDEX, ShardIndex
+from geo_diloco.training.checkpoint.shard_files import ShardIndex
 from geo_diloco.training.checkpoint.tensorfile import TensorFile, write_tensors
 from geo_diloco.training.models.export import export_model as export_model  # scripts import it from here too
 
@@ -41,8 +42,10 @@ _TENSORS, _EXTRA, _ACCOUNTS = "state.safetensors", "extra.json", "accounts.json"
 _DIGESTS = "digests.json"
 """The file with the digests of the other files, which detect corruption on disk."""
 
-WriteShards = Callable[[Path], object]
-"""Makes every rank write its state into a draft folder. Raises RunDirError."""
+WaitForShards = Callable[[], Mapping[str, str]]
+"""Blocks until no rank writes any more, and returns the digest of each file. Raises OSError if one has failed."""
+WriteShards = Callable[[Path], WaitForShards]
+"""Makes every rank begin to write its state into a draft folder. Raises RunDirError."""
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -89,7 +92,8 @@ def begin_save(
     try:
         if write_shards is None:
             return partial(_publish, _write_draft(folder, tensors), extra)
-        return partial(_publish_shards, _write_draft(folder, {}, write_shards), copy_state(tensors), extra)
+        with _new_draft(folder) as draft:
+            return partial(_publish_shards, draft, write_shards(draft), copy_state(tensors), extra)
     except RunDirError as error:
         # Keep the text and the errno, but not the traceback, which would keep the tensors alive.
         problem, number = str(error), getattr(error.__cause__, "errno", None)
@@ -111,41 +115,61 @@ def remove_checkpoint_drafts(folder: Path) -> None:
         shutil.rmtree(left, ignore_errors=True)
 
 
-def _write_draft(folder: Path, tensors: Mapping[str, Tensor], write_shards: WriteShards | None = None) -> Path:
+def seal_file(path: Path) -> str:
+    """Sync a file of a draft, and return its digest."""
+    digest = _digest_of(path)
+    system.sync_file(path)
+    return digest
+
+
+@contextmanager
+def _new_draft(folder: Path) -> Iterator[Path]:
     # Never reuse the name: an NFS client may still resolve it to the previous checkpoint.
     draft = folder / f".{_PREFIX}{uuid.uuid4().hex}"
     remove_checkpoint_drafts(folder)
-    try:
+    with _removed_on_failure(draft):
         draft.mkdir(parents=True)
-        if write_shards is None:
-            write_tensors(tensors, draft / _TENSORS)
-        else:
-            write_shards(draft)
+        yield draft
+
+
+@contextmanager
+def _removed_on_failure(draft: Path) -> Iterator[None]:
+    try:
+        yield
     except (OSError, RunDirError) as error:
         shutil.rmtree(draft, ignore_errors=True)
-        raise RunDirError(f"checkpoint in {folder}: {error}") from error
+        raise RunDirError(f"checkpoint in {draft.parent}: {error}") from error
+
+
+def _write_draft(folder: Path, tensors: Mapping[str, Tensor]) -> Path:
+    with _new_draft(folder) as draft:
+        write_tensors(tensors, draft / _TENSORS)
     return draft
 
 
-def _publish_shards(draft: Path, anchors: dict[str, Tensor], extra: Mapping[str, Any], accounts_json: str) -> Path:
-    """Add the anchors in the background, so that the other ranks do not wait for them."""
-    try:
-        write_tensors(anchors, draft / _TENSORS)
-        anchors.clear()  # frees those that an adoption has replaced
-        files = ShardIndex.read(draft).files
-    except (OSError, ValueError) as error:
-        shutil.rmtree(draft, ignore_errors=True)
-        raise RunDirError(f"checkpoint in {draft.parent}: {error}") from error
-    return _publish(draft, {**extra, "sharded": True}, accounts_json, [INDEX, *files])
+def _publish_shards(
+    draft: Path, wait: WaitForShards, anchors: dict[str, Tensor], extra: Mapping[str, Any], accounts_json: str
+) -> Path:
+    """Add the anchors while the ranks write their files, and publish the checkpoint once all have succeeded."""
+    with _removed_on_failure(draft):
+        try:
+            write_tensors(anchors, draft / _TENSORS)
+            anchors.clear()  # frees those that an adoption has replaced
+            digest = seal_file(draft / _TENSORS)
+        finally:
+            shard_digests = wait()  # also after a failure, so that no rank stages two checkpoints at once
+    return _publish(draft, {**extra, "sharded": True}, accounts_json, {_TENSORS: digest, **shard_digests})
 
 
-def _publish(draft: Path, extra: Mapping[str, Any], accounts_json: str, shard_files: Sequence[str] = ()) -> Path:
+def _publish(draft: Path, extra: Mapping[str, Any], accounts_json: str, sealed: dict[str, str] | None = None) -> Path:
+    """`sealed` has the digests of the files that the draft holds so far, if they are known."""
     folder = draft.parent
     final = folder / f"{_PREFIX}{int(extra['save']):08d}"
     try:
         (draft / _EXTRA).write_text(json.dumps(dict(extra), sort_keys=True), "utf-8")
         (draft / _ACCOUNTS).write_text(accounts_json, "utf-8")
-        digests = {name: _digest_of(draft / name) for name in (_TENSORS, _EXTRA, _ACCOUNTS, *shard_files)}
+        digests = dict(sealed or {_TENSORS: _digest_of(draft / _TENSORS)})
+        digests |= {name: _digest_of(draft / name) for name in (_EXTRA, _ACCOUNTS)}
         (draft / _DIGESTS).write_text(json.dumps(digests), "utf-8")
         for name in (*digests, _DIGESTS):
             system.sync_file(draft / name)

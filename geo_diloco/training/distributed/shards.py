@@ -30,6 +30,14 @@ def shard_region(tensor: Tensor) -> Region:
     return tuple(region)
 
 
+def is_later_replica(tensor: Tensor) -> bool:
+    """Return whether this is a shard of another copy of the model than the first, as on the second node of HSDP."""
+    if not isinstance(tensor, DTensor):
+        return False
+    axes = [axis for axis, placement in enumerate(tensor.placements) if isinstance(placement, Replicate)]
+    return any(tensor.device_mesh.get_local_rank(axis) for axis in axes)
+
+
 def select(tensor: Tensor, region: Region) -> Tensor:
     """Return a view of a region."""
     return tensor[tuple(slice(indices.start, indices.stop) for indices in region)]

@@ -2,35 +2,59 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import Future
+from contextlib import contextmanager, suppress
 from functools import partial
 from importlib import import_module
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
+from weakref import WeakValueDictionary
 
 from torch import Tensor, nn
 
 from geo_diloco.errors import RunDirError
 from geo_diloco.numerics.fragments import Layout
-from geo_diloco.training.checkpoint.saving import write_shards
-from geo_diloco.training.checkpoint.store import LearnerCheckpoint, open_checkpoint
+from geo_diloco.training.checkpoint.store import LearnerCheckpoint, WaitForShards, open_checkpoint
 from geo_diloco.training.distributed.calls import RankCalls, mark_shared
 from geo_diloco.training.distributed.files import RankFiles
 from geo_diloco.training.distributed.solo import SoloPasses
 from geo_diloco.training.distributed.weights import DistributedWeights
+from geo_diloco.training.lifecycle.memory import is_out_of_memory
 from geo_diloco.training.state.fsdp import reshard
-from geo_diloco.training.state.local import Optimizers, TrainingState
+from geo_diloco.training.state.local import LoadFragment, Optimizers, TrainingState
 from geo_diloco.training.state.masters import MasterWeights
 from geo_diloco.training.state.streams import Wait
+
+
+class ShardsBegun(NamedTuple):
+    wait: WaitForShards
+    not_saved: list[str]
+    is_staged: bool
+    """Whether every rank had the memory to write in the background."""
 
 
 class DistributedState(TrainingState):
     """Created on every rank. Rank 0's `Learner` calls it, and each call acts on all ranks."""
 
     def __init__(
-        self, model: nn.Module, optimizers: Optimizers, layout: Layout, calls: RankCalls, files: RankFiles
+        self,
+        model: nn.Module,
+        optimizers: Optimizers,
+        layout: Layout,
+        calls: RankCalls,
+        files: RankFiles,
+        has_room: Callable[[int, int], bool],
     ) -> None:
-        super().__init__(model, optimizers, layout, weights=partial(_OrderedWeights, calls, model))
+        """`has_room` says whether main memory can take some bytes more for each of a number of ranks."""
+
+        def weights(masters: MasterWeights, layout: Layout) -> _OrderedWeights:
+            self._shards = DistributedWeights(model, calls.group, masters, layout)
+            return _OrderedWeights(calls, self._shards)
+
+        super().__init__(model, optimizers, layout, weights=weights)
+        self._has_room = has_room
+        self._shared_anchors: WeakValueDictionary[int, Tensor] = WeakValueDictionary()
         import_module("geo_diloco.training.checkpoint.shard_storage")  # slow; must not count as a checkpoint's pause
         self._calls, self._files = calls, files
         self.solo = SoloPasses(model, calls)
@@ -44,7 +68,49 @@ class DistributedState(TrainingState):
             write_buffers=super().write_buffers,
             write_shards=self._write_shards,
             restore=self._restore,
+            share_anchor=self._shards.share_anchor,
+            load_anchors=self._load_anchors,
         )
+
+    def share_anchors(self, anchors: Sequence[Tensor]) -> None:
+        for fragment, anchor in enumerate(anchors):
+            if self._shards.is_sharded and self._shared_anchors.get(fragment) is not anchor:
+                self._shared_anchors[fragment] = anchor
+                with self._calls.ordering("share_anchor", fragment):
+                    self._shards.share_anchor(fragment, self.layout.split(fragment, anchor)[0])
+
+    @contextmanager
+    def measuring(self, anchors: Sequence[Tensor]) -> Iterator[LoadFragment]:
+        """Each rank of the first copy of the model loads its own shards of the anchors, and rank 0 runs the model."""
+        self.share_anchors(anchors)
+        try:
+            with self._calls.ordering("load_anchors"):
+                has_loaded = self._load_anchors(anchors)
+            if not has_loaded:
+                raise MemoryError("a rank has no room for a copy of its weights")
+            with self.solo.running():
+                yield self._load_trial
+        finally:
+            self._on_all_ranks("_put_back")
+
+    def _load_anchors(self, anchors: Sequence[Tensor] = ()) -> bool:
+        """Return whether all ranks had the memory. Only rank 0 passes the anchors."""
+        has_room = True
+        reshard(self.model)
+        if self._shards.is_in_first_copy:
+            try:
+                self._put_aside()
+            except (RuntimeError, MemoryError) as error:
+                if not is_out_of_memory(error):
+                    raise
+                has_room = False
+            else:
+                self._shards.load_anchors([self._load_buffers(*each) for each in enumerate(anchors)])
+        return all(self._calls.group.all_gather(has_room))
+
+    def _load_trial(self, fragment: int, vector: Tensor) -> None:
+        parameters = self._load_buffers(fragment, vector)
+        self.solo.override(self.layout.without_buffers().of(fragment), parameters)
 
     def write_buffers(self, fragment: int, values: Tensor) -> None:
         """Write the buffers on every rank. As in DDP, rank 0's values replace those of the other ranks."""
@@ -94,16 +160,25 @@ class DistributedState(TrainingState):
         reshard(self.model)
         return self._calls.gather(method, partial(getattr(TrainingState, method), self, *arguments))
 
-    def _write_shards(self, draft: Path) -> list[str]:
-        self.masters.refresh()
-        return self._files.collect(draft, self._write_own_shards)
+    def _write_shards(self, draft: Path) -> ShardsBegun:
+        """Training waits only for a copy in main memory. A rank that has no room for one writes its file first."""
+        from geo_diloco.training.checkpoint.shard_storage import divide_shards
 
-    def _write_own_shards(self, folder: Path) -> list[str]:
+        group = self._calls.group
+        self.masters.refresh()
+        tensors, extra = self.saved.capture_rank()
         try:
-            return write_shards(self.saved, folder, self._calls.group.process_group)
+            shards = divide_shards(tensors, extra, group.process_group)
         except RunDirError as error:
             mark_shared(error)
             raise
+        is_staged = False
+        if self._has_room(shards.num_bytes, group.local_size):
+            with suppress(OSError, MemoryError):  # the system refused the memory after all
+                shards.stage()
+                is_staged = True
+        wait = self._files.collect(draft, shards.write, at_once=not is_staged)
+        return ShardsBegun(wait, list(extra["not_saved"]), all(group.all_gather(is_staged)))
 
     def _restore(self, path: Path) -> None:
         own = self._files.distribute(path, "checkpoint")
@@ -114,11 +189,12 @@ class DistributedState(TrainingState):
 class _OrderedWeights:
     """`Weights` for rank 0. The other ranks join each call without vectors."""
 
-    def __init__(self, calls: RankCalls, model: nn.Module, masters: MasterWeights, layout: Layout) -> None:
+    def __init__(self, calls: RankCalls, weights: DistributedWeights) -> None:
         self._calls = calls
-        weights = self._weights = DistributedWeights(model, calls.group, masters, layout)
+        self._weights = weights
         self.device = weights.device
-        calls.operations.update(read=weights.read, start_read=weights.start_read, write=weights.write, add=weights.add)
+        calls.operations.update(read=weights.read, start_read=weights.start_read, write=weights.write)
+        calls.operations.update(prepare_add=weights.prepare_add, add=weights.add)
 
     def read(self, fragment: int, *, minus: Tensor | None = None, out: Tensor | None = None) -> Tensor:
         with self._calls.ordering("read", fragment):
@@ -131,6 +207,10 @@ class _OrderedWeights:
     def write(self, fragment: int, vector: Tensor, *, plus: Tensor | None = None) -> None:
         with self._calls.ordering("write", fragment):
             self._weights.write(fragment, vector, plus=plus)
+
+    def prepare_add(self, fragment: int, vector: Tensor, computed: Future[Any]) -> Future[Any]:
+        with self._calls.ordering("prepare_add", fragment):
+            return self._weights.prepare_add(fragment, vector, computed)
 
     def add(self, fragment: int, vector: Tensor) -> Wait:
         with self._calls.ordering("add", fragment):

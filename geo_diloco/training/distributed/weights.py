@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping
-from concurrent.futures import ThreadPoolExecutor
-from typing import Any
+from collections.abc import Iterator, Mapping, Sequence
+from concurrent import futures
+from concurrent.futures import Future, ThreadPoolExecutor
+from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
@@ -18,18 +19,29 @@ from geo_diloco.training.distributed.group import TIMEOUT, RankGroup, rank_failu
 from geo_diloco.training.distributed.shards import Region, select, shard_region
 from geo_diloco.training.lifecycle.memory import local_part
 from geo_diloco.training.state.masters import MasterWeights
-from geo_diloco.training.state.streams import Wait, host_buffer
+from geo_diloco.training.state.streams import BufferPool, Wait
 from geo_diloco.training.state.weights import LocalWeights
 
 Pieces = tuple[tuple[TensorSpec, Region], ...]
 """What one rank holds of a fragment. Regions are in the coordinates of the full parameter."""
+BUFFERS = 2
+"""A rank's buffers for each direction, so that a sample and an adoption in one step do not wait for each other."""
+
+
+class _Delivery(NamedTuple):
+    own: Tensor
+    arrived: Future[None]
+
+    def wait(self) -> Tensor:
+        self.arrived.result()
+        return self.own
 
 
 class DistributedWeights:
     """`Weights` for a model that is replicated, sharded or both.
 
-    All ranks must make the same calls, and only rank 0 passes or receives vectors. Each rank stages its pieces of one
-    fragment in a host buffer. Reads finish in a background thread, on a process group that nothing else uses.
+    All ranks must make the same calls, and only rank 0 passes or receives vectors. Each rank stages its pieces of a
+    fragment in a host buffer. Each direction has a background thread, and a process group that nothing else uses.
     """
 
     def __init__(self, model: nn.Module, group: RankGroup, masters: MasterWeights, layout: Layout) -> None:
@@ -43,10 +55,18 @@ class DistributedWeights:
         self._local = LocalWeights(masters, self._views, model)
         self.device = self._local.device
         sizes = [sum(self._sizes(f)) for f in range(layout.num_fragments) if not self._is_direct(f)]
-        self._buffer = host_buffer(max(sizes, default=0), self.device)
-        self._wait_for_buffer: Wait = lambda: None
-        self._group = dist.new_group(backend="gloo", timeout=TIMEOUT)
-        self._thread = ThreadPoolExecutor(1, "geo_diloco gather")
+        self._read_buffers = BufferPool(max([1, *sizes]), BUFFERS, self.device, rotates=True)
+        self._write_buffers = BufferPool(max([1, *sizes]), BUFFERS, self.device)
+        self._prepared: dict[int, _Delivery] = {}
+        self._anchors: dict[int, _Delivery] = {}
+        self._first_copy = sorted({0, *(rank for sources in self._sources for rank in sources.values())})
+        """The ranks whose shards rank 0 gathers for a forward pass."""
+        self.is_sharded = len(self._first_copy) > 1
+        self.is_in_first_copy = self._rank in self._first_copy
+        self._gather_group = dist.new_group(backend="gloo", timeout=TIMEOUT)
+        self._scatter_group = dist.new_group(backend="gloo", timeout=TIMEOUT)
+        self._gathering = ThreadPoolExecutor(1, "geo_diloco gather")
+        self._scattering = ThreadPoolExecutor(1, "geo_diloco scatter")
 
     def read(self, fragment: int, *, minus: Tensor | None = None, out: Tensor | None = None) -> Tensor:
         if out is None:
@@ -59,57 +79,101 @@ class DistributedWeights:
             return self._local.start_read(fragment, out)
         if self._rank and self._rank not in self._sources[fragment].values():
             return lambda: None
-        self._wait_for_buffer()
-        copied = self._local.start_read(fragment, self._staged(fragment))
-        self._wait_for_buffer = self._thread.submit(self._gather, fragment, copied, out).result
-        return self._wait_for_buffer
+        staged = self._take(self._read_buffers, fragment)
+        copied = self._local.start_read(fragment, staged)
+        wait = self._gathering.submit(self._gather, fragment, staged, copied, out).result
+        self._read_buffers.give_back(staged, wait)
+        return wait
 
     def write(self, fragment: int, vector: Tensor | None = None, *, plus: Tensor | None = None) -> None:
         if vector is not None and plus is not None:
             vector = torch.add(vector, plus, out=zero_vector(len(vector)))
-        self._local.write(fragment, self._scatter(fragment, vector))
+        self.prepare_add(fragment, vector)
+        own = self._prepared.pop(fragment).wait()
+        self._local.write(fragment, own)
+        self._write_buffers.give_back(own)
+
+    def prepare_add(
+        self, fragment: int, vector: Tensor | None = None, computed: Future[Any] | None = None
+    ) -> Future[Any]:
+        if (unused := self._prepared.pop(fragment, None)) is not None:  # that correction was not finite
+            self._write_buffers.give_back(unused.wait())
+        own = vector if vector is not None and self._is_direct(fragment) else self._take(self._write_buffers, fragment)
+        arrived = self._scattering.submit(self._scatter, fragment, vector, own, computed)
+        self._prepared[fragment] = _Delivery(own, arrived)
+        return arrived
 
     def add(self, fragment: int, vector: Tensor | None = None) -> Wait:
-        self._wait_for_buffer = self._local.add(fragment, self._scatter(fragment, vector))
-        return self._wait_for_buffer
+        if fragment not in self._prepared:
+            self.prepare_add(fragment, vector)
+        own = self._prepared.pop(fragment).wait()
+        wait = self._local.add(fragment, own)
+        if own is not vector:
+            self._write_buffers.give_back(own, wait)
+        return wait
 
-    def _gather(self, fragment: int, copied: Wait, out: Tensor | None) -> None:
+    def share_anchor(self, fragment: int, anchor: Tensor | None = None) -> None:
+        """Begin to send the ranks of the first copy their pieces of an anchor, which they keep in main memory."""
+        if not self.is_in_first_copy:
+            return
+        if fragment in self._anchors:
+            own = self._anchors[fragment].wait()
+        else:
+            own = zero_vector(sum(self._sizes(fragment)) if self._rank else 0)
+        arrived = self._scattering.submit(self._send_pieces, fragment, anchor, own, self._first_copy[1:])
+        self._anchors[fragment] = _Delivery(own, arrived)
+
+    def load_anchors(self, anchors: Sequence[Tensor]) -> None:
+        """Write this rank's pieces of the anchors into the model. Rank 0 passes the anchors, and nothing is sent."""
+        for fragment, by_rank in enumerate(self._pieces):
+            if self._rank:
+                self._local.write(fragment, self._anchors[fragment].wait())
+            else:
+                self._local.write_parts(fragment, [_place(anchors[fragment], *piece) for piece in by_rank[0]])
+
+    def _gather(self, fragment: int, staged: Tensor, copied: Wait, out: Tensor | None) -> None:
         copied()
-        own = dict(self._staged_pieces(fragment))
+        own = dict(self._staged_pieces(fragment, staged))
         with rank_failures(), torch.inference_mode():  # the script may have allocated `out` in that mode
             for piece, source in self._sources[fragment].items():
                 if self._rank == 0:
                     place = _place(out, *piece)
                     place.copy_(self._receive(place.contiguous(), source) if source else own[piece])
                 elif source == self._rank:
-                    dist.send(own[piece], 0, self._group)
+                    dist.send(own[piece], 0, self._gather_group)
 
     def _receive(self, tensor: Tensor, source: int) -> Tensor:
-        dist.recv(tensor, source, self._group)
+        dist.recv(tensor, source, self._gather_group)
         return tensor
 
-    def _scatter(self, fragment: int, vector: Tensor | None) -> Tensor:
-        """Distribute rank 0's vector, and return this rank's pieces of it."""
-        self._wait_for_buffer()
+    def _scatter(self, fragment: int, vector: Tensor | None, own: Tensor, computed: Future[Any] | None) -> None:
+        """Fill `own` with this rank's pieces of rank 0's vector."""
+        if computed is not None:
+            futures.wait([computed])  # the other ranks expect the vector even if that fails
         by_rank = self._pieces[fragment]
-        own = vector if vector is not None and self._is_direct(fragment) else self._staged(fragment)
-        requests: list[Any] = []
-        with rank_failures():
+        with rank_failures(), torch.inference_mode():
             if all(pieces == by_rank[0] for pieces in by_rank):
-                dist.broadcast(own, 0, self._group)
-            elif self._rank:
-                for tag, (_, part) in enumerate(self._staged_pieces(fragment), 1):
-                    requests.append(dist.irecv(part, 0, self._group, tag))
+                dist.broadcast(own, 0, self._scatter_group)
+                return
+            self._send_pieces(fragment, vector, own, range(1, len(by_rank)))
+            if self._rank == 0 and own is not vector:
+                for piece, part in self._staged_pieces(fragment, own):
+                    part.copy_(_place(vector, *piece))
+
+    def _send_pieces(self, fragment: int, vector: Tensor | None, own: Tensor, ranks: Sequence[int]) -> None:
+        """On rank 0, send these ranks their pieces of the vector. On those, receive them into `own`."""
+        requests: list[Any] = []
+        with rank_failures(), torch.inference_mode():
+            if self._rank:
+                for tag, (_, part) in enumerate(self._staged_pieces(fragment, own), 1):
+                    requests.append(dist.irecv(part, 0, self._scatter_group, tag))
             else:
                 places = {piece: _place(vector, *piece).contiguous() for piece in self._sources[fragment]}
-                for rank, pieces in enumerate(by_rank[1:], 1):
-                    requests += [dist.isend(places[p], rank, self._group, tag) for tag, p in enumerate(pieces, 1)]
-                if own is not vector:
-                    for piece, part in self._staged_pieces(fragment):
-                        part.copy_(places[piece])
+                for rank in ranks:
+                    for tag, piece in enumerate(self._pieces[fragment][rank], 1):
+                        requests.append(dist.isend(places[piece], rank, self._scatter_group, tag))
             for request in requests:
                 request.wait()
-        return own
 
     def _is_direct(self, fragment: int) -> bool:
         """Whether this is rank 0 and holds the whole fragment, so that it needs no staging."""
@@ -118,11 +182,13 @@ class DistributedWeights:
     def _sizes(self, fragment: int) -> list[int]:
         return [_size(region) for _, region in self._pieces[fragment][self._rank]]
 
-    def _staged(self, fragment: int) -> Tensor:
-        return self._buffer[: sum(self._sizes(fragment))]
+    def _take(self, pool: BufferPool, fragment: int) -> Tensor:
+        size = sum(self._sizes(fragment))
+        with torch.inference_mode(False):  # the buffer outlives this call
+            return pool.take(size) if size else zero_vector(0)  # a pool would not recognise an empty vector
 
-    def _staged_pieces(self, fragment: int) -> Iterator[tuple[tuple[TensorSpec, Region], Tensor]]:
-        parts = self._staged(fragment).split_with_sizes(self._sizes(fragment))
+    def _staged_pieces(self, fragment: int, staged: Tensor) -> Iterator[tuple[tuple[TensorSpec, Region], Tensor]]:
+        parts = staged.split_with_sizes(self._sizes(fragment))
         for (spec, region), part in zip(self._pieces[fragment][self._rank], parts, strict=True):
             yield (spec, region), part.view([len(indices) for indices in region])
 

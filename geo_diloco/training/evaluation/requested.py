@@ -4,40 +4,28 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
-from dataclasses import dataclass
+from contextlib import contextmanager, suppress
 from functools import cached_property, partial
 from typing import Any
-
-import torch
 
 from geo_diloco.errors import GeoDilocoError, RankError
 from geo_diloco.protocol.events import Audited, EvaluationOffered, RequestEvaluated
 from geo_diloco.protocol.messages import EvaluationOffer, EvaluationRequest
+from geo_diloco.protocol.syncer.delegation import PERIOD_FACTOR
 from geo_diloco.training.evaluation.cost import SLOW_S, is_slow_on_cpu
 from geo_diloco.training.evaluation.heldout import Evaluator
+from geo_diloco.training.evaluation.measuring import PassSettings, measure_loss
 from geo_diloco.training.evaluation.samples import ReportSampler, has_report
-from geo_diloco.training.evaluation.site import TIME_SHARE, EvaluatingPeer
+from geo_diloco.training.evaluation.site import EvaluatingPeer
 from geo_diloco.training.learner.port import AuditJob
 from geo_diloco.training.learner.step import Learner
 from geo_diloco.training.lifecycle.interrupts import StepInterrupted
-from geo_diloco.training.lifecycle.memory import empty_caches, is_out_of_memory
 from geo_diloco.training.models.hub import one_line
 
 RETRY_S_MIN = 5.0
 """The shortest time for which a learner withdraws its offer after a failure."""
 ANSWERS_S = 3 * SLOW_S
 """Generation ends this long after a measurement began, so that the loss arrives before its request expires."""
-
-
-@dataclass(frozen=True)
-class PassSettings:
-    """How the training loop runs its model."""
-
-    precision: Callable[[], AbstractContextManager[object]]
-    leave_float16: Callable[[], None]
-    alone: Callable[[], AbstractContextManager[object]] = nullcontext
-    """Lets the first of several ranks run the model by itself."""
 
 
 def offer_evaluation(peer: EvaluatingPeer, learner: Learner, passes: PassSettings) -> None:
@@ -80,8 +68,7 @@ class RequestedEvaluation:
     def _send_offer(self, offer: EvaluationOffer) -> None:
         self._port.send(EvaluationOffered(offer, is_accelerated=self._peer.device.type != "cpu"))
 
-    def _answer_pending(self) -> bool:
-        """Return whether there was anything to do."""
+    def _answer_pending(self) -> None:
         port = self._port
         if self._offers_again_at is not None and (self._is_closing or time.monotonic() >= self._offers_again_at):
             self.offer()
@@ -92,9 +79,6 @@ class RequestedEvaluation:
         elif (job := port.audit) is not None:
             port.audit = None
             self._audit(job)
-        else:
-            return False
-        return True
 
     def _yield_to_closing(self) -> None:
         if self._is_closing:
@@ -112,42 +96,31 @@ class RequestedEvaluation:
             self._learner.warn("evaluation", f"this learner could not {what} this time: {one_line(error)}")
             on_failure()
 
-    def _fitted(self, measure: Callable[[], float | None]) -> float | None:
-        """Measure in passes that fit the device."""
-        is_last_attempt = False
-        while True:
-            try:
-                with self._passes.precision():
-                    return measure()
-            except (RuntimeError, MemoryError) as error:
-                if is_last_attempt or not is_out_of_memory(error):
-                    raise
-            is_last_attempt = not self._evaluator.halve_passes()
-            empty_caches([self._peer.device])
-
     # ---- audits
 
     def _audit(self, job: AuditJob) -> None:
         def measure() -> float | None:
             self._yield_to_closing()
-            return self._fitted(partial(self._evaluator.sample, self._learner.model))
+            sample = partial(self._evaluator.sample, self._learner.model)
+            passes = PassSettings(self._passes.precision)  # a harmful delta must not make this learner leave float16
+            return measure_loss(sample, self._evaluator, self._peer.device, passes)
 
         losses: tuple[float | None, ...] = ()
-        load = partial(self._learner.replica.weights.write, job.fragment)
+        began = time.monotonic()
         with self._surviving("audit the learners' work"):
             self._yield_to_closing()
-            with self._learner.run_weights(), self._passes.alone():
-                load(job.theta)
-                losses = job.losses(load, measure)
+            with self._learner._measuring() as load:
+                load(job.fragment, job.theta)
+                losses = job.losses(partial(load, job.fragment), measure)
             self._port.note("audit", "audited the learners' work for the syncer")
-        self._port.send(Audited(job.fragment, losses))
+        self._port.send(Audited(job.fragment, losses, _ms_since(began) if losses else 0))
 
     # ---- measurements
 
     def _answer(self, request: EvaluationRequest) -> None:
         def withdraw() -> None:
             now = time.monotonic()
-            self._offers_again_at = now + max(RETRY_S_MIN, (now - began) / TIME_SHARE)
+            self._offers_again_at = now + max(RETRY_S_MIN, PERIOD_FACTOR * (now - began))
             self._send_offer("none")
 
         began = time.monotonic()
@@ -155,42 +128,44 @@ class RequestedEvaluation:
             self._sequences = request.sequences
             self._evaluator.read_again()
         self.offer()  # the base may have gone to 4 bits since the last offer
-        with self._surviving("measure the held-out loss", withdraw), self._learner.run_weights(), self._passes.alone():
-            self._report(request, self._measure(request), deadline=began + ANSWERS_S)
+        with self._surviving("measure the held-out loss", withdraw):
+            self._report(request, began)
 
     def _measure(self, request: EvaluationRequest) -> float | None:
         before_pass = (lambda: None) if request.is_final else self._yield_to_closing
         measure = partial(self._evaluator.measure, self._learner.model, before_pass=before_pass)
-        loss = self._fitted(measure)
-        if loss is None and self._is_float16():  # the syncer would take an overflow for divergence
-            self._passes.leave_float16()
-            return self._fitted(measure)
-        return loss
+        return measure_loss(measure, self._evaluator, self._peer.device, self._passes)
 
-    def _is_float16(self) -> bool:
-        kind = self._peer.device.type
-        with self._passes.precision():
-            return torch.is_autocast_enabled(kind) and torch.get_autocast_dtype(kind) == torch.float16
+    def _report(self, request: EvaluationRequest, began: float) -> None:
+        """The loss closes the request, so it comes last. Only the first answers follow it, since they take long."""
+        deadline = began + ANSWERS_S
+        is_first = not (request.is_final or request.commits)
+        with self._learner._measuring():
+            loss = self._measure(request)
+            self._send_details(request, deadline, has_loss=loss is not None)
+            if is_first:
+                self._send_loss(request, loss, began)
+                self._first_answers = self._send_answers(request, deadline)
+        if not is_first:
+            self._send_loss(request, loss, began)
 
-    def _report(self, request: EvaluationRequest, loss: float | None, deadline: float) -> None:
-        """The final loss ends the run, so it comes last. The time to the first one sets the pause before the second."""
-        model = self._learner.model
-        commits = request.commits
-
-        def answers() -> dict[str, Any] | None:
-            return self._sampler.answers(model, commits, deadline) if has_report(self._peer.manifest) else None
-
-        if loss is not None:
-            self._send_sample(lambda: self._sampler.score(commits))
+    def _send_details(self, request: EvaluationRequest, deadline: float, *, has_loss: bool) -> None:
+        if has_loss:
+            self._send_sample(lambda: self._sampler.score(request.commits))
         if request.is_final:
             self._send_sample(lambda: self._first_answers)  # the run may have another syncer by now
-            self._send_sample(answers)
-        if loss is not None:
-            self._send_sample(lambda: self._sampler.details(model, commits, deadline))
-        self._port.note("evaluation", f"measured the held-out loss at commit {commits} for the syncer")
-        self._port.send(RequestEvaluated(request.seq, loss))
-        if not (request.is_final or commits):
-            self._first_answers = self._send_sample(answers)
+            self._send_answers(request, deadline)
+        if has_loss:
+            self._send_sample(lambda: self._sampler.details(self._learner.model, request.commits, deadline))
+
+    def _send_answers(self, request: EvaluationRequest, deadline: float) -> dict[str, Any] | None:
+        if not has_report(self._peer.manifest):
+            return None
+        return self._send_sample(lambda: self._sampler.answers(self._learner.model, request.commits, deadline))
+
+    def _send_loss(self, request: EvaluationRequest, loss: float | None, began: float) -> None:
+        self._port.note("evaluation", f"measured the held-out loss at commit {request.commits} for the syncer")
+        self._port.send(RequestEvaluated(request.seq, loss, _ms_since(began)))
 
     def _send_sample(self, gather: Callable[[], dict[str, Any] | None]) -> dict[str, Any] | None:
         try:
@@ -204,3 +179,7 @@ class RequestedEvaluation:
             self._learner.warn("evaluation", f"the report's prompts can't be answered: {one_line(error)}")
             return None
         return fields
+
+
+def _ms_since(began: float) -> int:
+    return max(1, round(1000 * (time.monotonic() - began)))

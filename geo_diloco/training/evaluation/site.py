@@ -2,22 +2,24 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
+from functools import partial
 from typing import Any, Protocol
 
 import torch
 
 from geo_diloco.errors import DataError
 from geo_diloco.manifest import RunManifest
+from geo_diloco.protocol.rests import Rest
+from geo_diloco.protocol.syncer.delegation import PERIOD_FACTOR
 from geo_diloco.training.chat.batch import Batch, split_batch
 from geo_diloco.training.evaluation.heldout import Evaluator, heldout_loss
+from geo_diloco.training.evaluation.measuring import PassSettings, measure_loss
 from geo_diloco.training.evaluation.samples import ReportSampler
 from geo_diloco.training.learner.step import Learner
-
-TIME_SHARE = 0.1
-"""Measuring takes at most this share of a learner's time."""
 
 
 class EvaluationSettings(Protocol):
@@ -57,39 +59,44 @@ class SiteEvaluation:
     """Measures between two steps of the built-in loop."""
 
     def __init__(
-        self,
-        learner: Learner,
-        read: Callable[[], Sequence[Batch]],
-        precision: Callable[[], AbstractContextManager[object]],
+        self, peer: EvaluatingPeer, learner: Learner, precision: Callable[[], AbstractContextManager[object]]
     ) -> None:
+        self._peer = peer
         self._learner = learner
-        self._read = read
-        self._precision = precision
-        self._batches: list[Batch] | None = None
-        self._last_s = self._ended_at = 0.0
+        self._passes = PassSettings(precision)
+        self._evaluator = Evaluator(peer.manifest, batches=self._read)
+        self._ended_at: float | None = None
+        self._last_s = 0.0
+        self._rest = Rest()
 
     def measure_if_due(self, every_seconds: float) -> None:
         """Measure if the interval has passed. The first call always measures; with an interval of 0, only that one."""
-        waited_s = time.monotonic() - self._ended_at
-        is_due = every_seconds > 0 and waited_s >= every_seconds
-        is_affordable = waited_s >= self._last_s / TIME_SHARE
-        if self._batches is None or (is_due and is_affordable):
+        now = time.monotonic()
+        period_s = max(every_seconds, PERIOD_FACTOR * self._last_s) if every_seconds else math.inf
+        is_due = self._ended_at is None or now - self._ended_at >= period_s
+        if is_due and self._rest.is_over(round(1000 * now), self._learner.progress):
             self.measure()
 
     def measure(self) -> None:
-        if self._batches is None:
-            try:
-                self._batches = [row for batch in self._read() for row in split_batch(batch, 1)]
-            except DataError as error:
-                self._batches = []
-                self._learner.warn("evaluation", f"this site's held-out loss can't be measured: {error}")
-        if self._batches:
-            began = time.monotonic()
-            with self._learner.run_weights(), self._precision():
-                loss = heldout_loss(self._learner.model, self._batches)
-            self._learner.report_heldout(loss)
-            self._ended_at = time.monotonic()
-            self._last_s = self._ended_at - began
+        learner = self._learner
+        began = self._ended_at = time.monotonic()
+        batches = self._evaluator.batches()
+        if not batches:
+            return
+        measure = partial(heldout_loss, learner.model, batches)
+        with learner._stalling(), learner._measuring():
+            loss = measure_loss(measure, self._evaluator, self._peer.device, self._passes)
+        learner.report_heldout(math.nan if loss is None else loss)
+        self._ended_at = time.monotonic()
+        self._last_s = self._ended_at - began
+        self._rest = Rest.after([round(1000 * self._last_s)], round(1000 * self._ended_at), learner.progress)
+
+    def _read(self) -> list[Batch]:
+        try:
+            return [row for batch in self._peer.heldout_batches() for row in split_batch(batch, 1)]
+        except DataError as error:
+            self._learner.warn("evaluation", f"this site's held-out loss can't be measured: {error}")
+            return []
 
 
 def site_evaluation(
@@ -97,4 +104,4 @@ def site_evaluation(
 ) -> SiteEvaluation | None:
     """Return the evaluation of a site with its own data."""
     can_measure = peer.world_size == 1 and peer.manifest.data.own == "files"
-    return SiteEvaluation(learner, peer.heldout_batches, precision) if can_measure else None
+    return SiteEvaluation(peer, learner, precision) if can_measure else None

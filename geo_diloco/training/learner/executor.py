@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from concurrent import futures
 from dataclasses import dataclass
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from torch import Tensor
 
@@ -45,6 +45,8 @@ class _OrderJob:
     step: int
     buffer: Tensor
     is_finite: futures.Future[bool]
+    ready: futures.Future[Any]
+    """Done once the job is computed, and every rank has its part of a correction."""
 
 
 class OrderExecutor:
@@ -103,11 +105,12 @@ class OrderExecutor:
         copied = self._replica.weights.start_read(fragment, buffer)
         future = self._worker.submit(self._compute, order, buffer, copied, counts)
         sample = order if isinstance(order, SampleOrder) else None
-        self._jobs.append(_OrderJob(fragment, sample, counts.step, buffer, future))
+        ready = self._replica.weights.prepare_add(fragment, buffer, future) if sample is None else future
+        self._jobs.append(_OrderJob(fragment, sample, counts.step, buffer, future, ready))
 
     def is_busy(self) -> bool:
         """Whether training should continue and leave the orders in progress to a later boundary."""
-        if not self._jobs or self._jobs[-1].is_finite.done():
+        if all(job.ready.done() for job in self._jobs):
             return False
         return self._counts().step - self._jobs[0].step < LAG_STEPS_MAX
 
@@ -115,7 +118,7 @@ class OrderExecutor:
         """Wait for the worker, add its corrections and raise its errors. Returns True if the learner was reset."""
         if not self._jobs:
             return False
-        futures.wait([job.is_finite for job in self._jobs])
+        futures.wait([job.ready for job in self._jobs])
         diverged = []
         while self._jobs:
             job, added = self._jobs.popleft(), None

@@ -61,6 +61,9 @@ class Replica:
             raise LayoutError(f"fragment {fragment} has no anchor yet: the run's weights have not been loaded")
         return anchor
 
+    def anchors(self) -> list[Tensor]:
+        return [self.anchor(fragment) for fragment in range(self.layout.num_fragments)]
+
     def reset(self, fragment: int, theta: Tensor) -> None:
         """Overwrite the fragment with `theta`, discarding its unmerged work."""
         self.weights.write(fragment, theta)

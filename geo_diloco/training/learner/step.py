@@ -14,8 +14,11 @@ import math
 import operator
 import time
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, field, replace
+from functools import partial
+from pathlib import Path
+from typing import Any
 
 from torch import Tensor, nn
 from torch.optim.lr_scheduler import LRScheduler
@@ -38,7 +41,7 @@ from geo_diloco.protocol.metrics import selected_metric
 from geo_diloco.protocol.plan import SAMPLES_MAX, DeclaredWork
 from geo_diloco.protocol.schedule import lockstep_duties
 from geo_diloco.training.checkpoint.saving import Stateful
-from geo_diloco.training.checkpoint.store import LearnerCheckpoint
+from geo_diloco.training.checkpoint.store import LearnerCheckpoint, WaitForShards
 from geo_diloco.training.learner.executor import OrderExecutor, StepCounts
 from geo_diloco.training.learner.port import (
     Accept,
@@ -62,7 +65,7 @@ from geo_diloco.training.lifecycle.heap import SETTLING_ELEMENTS_MIN, SETTLING_S
 from geo_diloco.training.lifecycle.metrics import MetricBuffer
 from geo_diloco.training.models.buffers import unsynchronised_warning
 from geo_diloco.training.state.buffers import FixedBufferWatch
-from geo_diloco.training.state.local import Optimizers, TrainingState
+from geo_diloco.training.state.local import LoadFragment, Optimizers, TrainingState
 
 LOSS_EVERY_STEPS = 16
 """A loss on an accelerator is read back, which waits for the device, only this often."""
@@ -72,6 +75,10 @@ SAVE_INTERVAL_S = 600.0
 """The checkpoint interval that is exceeded only if saving would take more than `SAVE_SHARE_MAX` of the time."""
 SAVE_SHARE_MAX = 0.05
 SAVE_INTERVAL_S_MAX = 3600.0
+STALL_SHARE_MAX = 0.25
+"""A checkpoint or a measurement counts towards the following steps' reported times, and adds at most this share to
+each. One long step would change the run's schedule and this learner's weight.
+"""
 PAUSE_POLL_S = 0.2
 PAUSED_SAVE_S = 600.0
 """Shortest interval of checkpoints during a pause. They let the node delete old updates."""
@@ -174,7 +181,7 @@ class Learner:
         self._beta1 = setup.manifest.inner.betas[0]
         self._weight_decay = setup.manifest.inner.weight_decay
         self._sizer: StepSizer | None = None
-        self._evaluate: Callable[[], bool] | None = None
+        self._evaluate: Callable[[], None] | None = None
         self._loss: float | None = None
         self._first_tokens = self.num_tokens
         self._first_step = self.num_steps
@@ -192,6 +199,8 @@ class Learner:
         """Seconds spent in the last `step` call, without its checkpoint. If the reported step time left them out,
         rounds would come too often.
         """
+        self._stalled_s = 0.0
+        """Seconds of checkpoints and measurements that no reported step time includes yet."""
         self._saved_at = self._step_started_at
         self._save_interval_s = 0.0
         """The interval until the next checkpoint, derived from the cost of the last one."""
@@ -228,7 +237,8 @@ class Learner:
             try:
                 accept = boundary.send(order)
             except StopIteration as stop:
-                self._evaluate_if_asked()
+                with self._stalling():
+                    self._evaluate_if_asked()
                 return bool(stop.value) or self._wait_for_next_step()
             began = self._setup.clock()
             order = self._port.wait_order(accept)
@@ -242,14 +252,42 @@ class Learner:
         if is_large and self.replica.weights.device.type == "cpu":
             release_free_memory()
 
-    def _answer_requests_with(self, evaluate: Callable[[], bool]) -> NodePort:
-        """Have `evaluate` called between steps, and return the port. It returns whether the syncer had a request."""
+    def _answer_requests_with(self, evaluate: Callable[[], None]) -> NodePort:
+        """Have `evaluate` called between steps, and return the port."""
         self._evaluate = evaluate
+        self._share_anchors()
         return self._port
 
     def _evaluate_if_asked(self) -> None:
-        if self._evaluate is not None and not self.should_stop() and self._evaluate():
-            self._restart_step_clock()
+        if self._evaluate is not None and not self.should_stop():
+            self._share_anchors()
+            self._evaluate()
+
+    def _share_anchors(self) -> None:
+        self.state.share_anchors(self.replica.anchors())
+
+    def _measuring(self) -> AbstractContextManager[LoadFragment]:
+        """Like `run_weights`, for the built-in loop: on any number of ranks, and without a copy in main memory."""
+        self._executor.finish()
+        return self.state.measuring(self.replica.anchors())
+
+    @contextmanager
+    def _stalling(self) -> Iterator[None]:
+        """Spread the block's time over the next steps."""
+        began = self._setup.clock()
+        try:
+            yield
+        finally:
+            seconds = self._setup.clock() - began
+            self._stalled_s += seconds
+            self._step_started_at += seconds
+
+    def _step_time_us(self, ended_at: float) -> int:
+        count_scale = 1.0 if self._sizer is None else self._sizer.count_scale
+        step_s = count_scale * (ended_at - self._step_started_at) + self._orders_s
+        stall_s = min(self._stalled_s, STALL_SHARE_MAX * step_s)
+        self._stalled_s -= stall_s
+        return round((step_s + stall_s) * 1e6)
 
     def _wait_for_next_step(self) -> bool:
         """Block while the peer is paused or at its limit. Return True if training should end."""
@@ -461,22 +499,26 @@ class Learner:
         diverged = self._read_loss(loss)
         self.num_steps += 1
         self.num_tokens += tokens
-        count_scale = 1.0 if self._sizer is None else self._sizer.count_scale
-        step_time_us = round((count_scale * (entered - self._step_started_at) + self._orders_s) * 1e6)
-        self._executor.report_step(step_time_us, self._loss)
+        self._executor.report_step(self._step_time_us(entered), self._loss)
         self._send_metrics()
         self._warn_of_changed_buffers()
         if diverged and not self._executor.finish():
             self._recover("the loss", may_be_overflow=self.state.find_nonfinite() is None)
+        every_s = self._setup.save_every_s
+        save_s = 0.0
         if self._setup.manifest.sync.lockstep:
             yield from self._run_lockstep_duties()
+            save_s = self._save_if_due(entered, every_s)
         elif not self._executor.uses_worker or self._port.is_over:
             self.carry_out_orders()
+            save_s = self._save_if_due(entered, every_s)
         elif not self._executor.is_busy():
+            self._executor.finish()
+            save_s = self._save_if_due(entered, every_s)  # it would have to wait for the orders that begin now
             self._take_orders(background=True)
         if not self._setup.manifest.sync.lockstep:
-            self._orders_s = self._setup.clock() - entered
-        self._save_if_due(entered, self._setup.save_every_s)
+            self._orders_s = self._setup.clock() - entered - save_s
+        self._stalled_s += save_s
         self._set_rates()
         self._step_started_at = self._setup.clock()
         self.seconds_inside += self._step_started_at - entered
@@ -549,17 +591,30 @@ class Learner:
         extra |= {"layout": layout.digest, "undecided_scale": undecided, "warm_from": self._warm_from}
         extra |= {"step": self.num_steps, "tokens": self.num_tokens, "cursor": self.cursor, "save": self._num_saves}
         position, missing = (self._num_saves, self.num_steps, self.num_tokens), extra["not_saved"]
-        if (write_shards := getattr(self.state, "write_shards", None)) is None:
+        if not self._writes_shards:
             self._port.save(*position, tensors, extra)
         else:
             extra["shard_bytes"] = self.state.checkpoint_bytes()
-            self._port.save(*position, tensors, extra, lambda draft: missing.extend(write_shards(draft)))
+            self._port.save(*position, tensors, extra, partial(self._begin_shards, missing))
         if missing:
             self._port.note("checkpoint", f"{len(missing)} value(s) will not survive a restart, such as {missing[0]}")
         if self._num_saves == 1:
             self._saved_at = self._setup.clock()
             growth = 1 + self.state.pending_optimizer_bytes() / self._state_bytes()
             self._save_interval_s = save_interval_s(growth * (self._saved_at - began))
+
+    @property
+    def _writes_shards(self) -> bool:
+        return hasattr(self.state, "write_shards")
+
+    def _begin_shards(self, missing: list[str], draft: Path) -> WaitForShards:
+        state: Any = self.state
+        begun = state.write_shards(draft)
+        missing += begun.not_saved
+        if not begun.is_staged:
+            self._port.note("staging", "main memory has no room for a copy of the state, so checkpoints pause training")
+        wait: WaitForShards = begun.wait
+        return wait
 
     def close(self) -> None:
         """Submit unmerged work and save the last checkpoint, within any deadline. The peer calls this to leave."""
@@ -723,13 +778,18 @@ class Learner:
         self._loss = value if math.isfinite(value) else None
         return self._guard.check_loss(value)
 
-    def _save_if_due(self, now: float, every: float) -> None:
+    def _save_if_due(self, now: float, every: float) -> float:
+        """Return the seconds that it took."""
         is_due = every > 0 and now - self._saved_at >= max(every, self._save_interval_s)
-        if is_due and not self.finished and not self._port.is_saving:
-            began = self._setup.clock()
-            self.save()
-            self._save_interval_s = save_interval_s(self._setup.clock() - began)
-            self._saved_at = now
+        if not is_due or self.finished or self._port.is_saving:
+            return 0.0
+        write_s = self._port.estimate_save_s(self._state_bytes()) if self._writes_shards else None
+        began = self._setup.clock()
+        self.save()
+        pause_s = self._setup.clock() - began
+        self._save_interval_s = save_interval_s(pause_s, write_s or 0.0)
+        self._saved_at = now
+        return pause_s
 
     def _rate_factor(self) -> float:
         inner, amended = self._setup.manifest.inner, getattr(self._port, "schedule", RunSchedule())
@@ -776,9 +836,14 @@ def _adoption_settings(manifest: RunManifest) -> SyncSpec:
     return manifest.sync if manifest.script is None else replace(manifest.sync, carry_cap=math.inf)
 
 
-def save_interval_s(pause_s: float) -> float:
-    """Return the shortest interval between checkpoints that each pause training for `pause_s`."""
-    return min(pause_s / SAVE_SHARE, max(SAVE_INTERVAL_S, pause_s / SAVE_SHARE_MAX), SAVE_INTERVAL_S_MAX)
+def save_interval_s(pause_s: float, write_s: float = 0.0) -> float:
+    """Return the shortest interval between checkpoints that pause training for `pause_s`, and are written in `write_s`.
+
+    A short pause must not keep the disk busy all the time.
+    """
+    for_training_s = min(pause_s / SAVE_SHARE, max(SAVE_INTERVAL_S, pause_s / SAVE_SHARE_MAX), SAVE_INTERVAL_S_MAX)
+    for_disk_s = min(write_s / SAVE_SHARE_MAX, SAVE_INTERVAL_S)
+    return max(for_training_s, for_disk_s)
 
 
 def checked_tokens(tokens: int) -> int:

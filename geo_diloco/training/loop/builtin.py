@@ -23,7 +23,8 @@ from geo_diloco.manifest import InnerSpec
 from geo_diloco.training.chat.batch import Batch, MaskedBatch, at_full_length, loss_weight, split_batch
 from geo_diloco.training.devices import accelerator_type
 from geo_diloco.training.distributed.learner import DistributedLearner
-from geo_diloco.training.evaluation.requested import PassSettings, offer_evaluation
+from geo_diloco.training.evaluation.measuring import PassSettings
+from geo_diloco.training.evaluation.requested import offer_evaluation
 from geo_diloco.training.evaluation.site import EvaluatingPeer, EvaluationSettings, site_evaluation
 from geo_diloco.training.learner.step import Learner
 from geo_diloco.training.lifecycle.interrupts import StepInterrupted, checks_between_layers, layers_of
@@ -188,9 +189,9 @@ def _offer_evaluation(peer: TrainingPeer, learner: Learner, settings: PassSettin
         offer_evaluation(peer, learner, settings)
         return
     state = cast("DistributedState", learner.state)
-    settings = PassSettings(settings.precision, state.shared(settings.leave_float16), state.solo.running)
-    if learner._inner is not None:
-        offer_evaluation(peer, learner._inner, settings)
+    assert settings.leave_float16 is not None
+    shared = PassSettings(settings.precision, state.shared(settings.leave_float16))
+    learner._call("the offer to measure", lambda inner, _: offer_evaluation(peer, inner, shared))
 
 
 def _batches(peer: TrainingPeer) -> Iterable[Batch]:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from concurrent.futures import Future
+from typing import Any
 
 import torch
 from blake3 import blake3
@@ -37,6 +39,10 @@ class ModelBuffers:
             values = values.to(view.device)
             new = values[where].view(view.shape)
             view.copy_(torch.where(view.float() == new, view, new.to(view.dtype)))  # keeps what float32 cannot hold
+
+    def views(self) -> list[Tensor]:
+        fragments = range(self._layout.num_fragments)
+        return [self._view(spec) for fragment in fragments for spec, _ in self._layout.buffer_slices(fragment)]
 
     def _view(self, spec: TensorSpec) -> Tensor:
         owner, _, name = spec.name.rpartition(".")
@@ -81,6 +87,9 @@ class WeightsWithBuffers:
         self._parameters.write(fragment, parameters, plus=self._head(fragment, plus))
         if len(values):
             self._write_buffers(fragment, values)
+
+    def prepare_add(self, fragment: int, vector: Tensor, computed: Future[Any]) -> Future[Any]:
+        return self._parameters.prepare_add(fragment, self._layout.split(fragment, vector)[0], computed)
 
     def add(self, fragment: int, vector: Tensor) -> Wait:
         parameters, values = self._layout.split(fragment, vector)

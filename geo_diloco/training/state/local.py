@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
@@ -19,7 +20,7 @@ from geo_diloco.training.checkpoint.store import LearnerCheckpoint
 from geo_diloco.training.devices import renew_allocator_caps
 from geo_diloco.training.learner.schedule import LearningRates
 from geo_diloco.training.lifecycle.divergence import is_finite
-from geo_diloco.training.lifecycle.memory import Offload
+from geo_diloco.training.lifecycle.memory import Offload, is_out_of_memory, local_part
 from geo_diloco.training.models.streaming import release_layers
 from geo_diloco.training.state.buffers import ModelBuffers, WeightsWithBuffers
 from geo_diloco.training.state.fsdp import reshard
@@ -27,6 +28,7 @@ from geo_diloco.training.state.masters import MasterWeights
 from geo_diloco.training.state.weights import Weights, local_weights
 
 Optimizers = Optimizer | Sequence[Optimizer]
+LoadFragment = Callable[[int, Tensor], None]
 
 
 class TrainingState:
@@ -60,6 +62,40 @@ class TrainingState:
         self._with_lazy_state = [optimizer for optimizer in self.optimizers if not optimizer.state]
         self._rates: list[LearningRates] = []
         self._offload: Offload | None = None
+        self._aside: list[tuple[Tensor, Tensor]] = []
+        """During a measurement, each tensor that training has changed, with its copy."""
+
+    def share_anchors(self, anchors: Sequence[Tensor]) -> None:
+        """Begin to give other ranks their shards of the anchors that have changed. One process has nothing to do."""
+
+    @contextmanager
+    def measuring(self, anchors: Sequence[Tensor]) -> Iterator[LoadFragment]:
+        """Let forward passes use the run's weights, and yield a function that tries other values for one fragment."""
+        self._put_aside()
+        try:
+            for fragment, anchor in enumerate(anchors):
+                self.weights.write(fragment, anchor)
+            yield self.weights.write
+        finally:
+            self._put_back()
+
+    def _put_aside(self) -> None:
+        self.masters.refresh()
+        tensors = [*map(local_part, self.tensors.values()), *self._synchronised.views()]
+        self._aside = [(tensor, _spare_copy(tensor)) for tensor in tensors]
+
+    def _put_back(self) -> None:
+        if self._aside:
+            for tensor, copy in self._aside:
+                tensor.copy_(copy)
+            self._aside = []
+            self.masters.publish()
+
+    def _load_buffers(self, fragment: int, vector: Tensor) -> Tensor:
+        """Set this process's buffers from a fragment, and return its parameters."""
+        parameters, values = self.layout.split(fragment, vector)
+        self._synchronised.write(fragment, values)
+        return parameters
 
     def write_buffers(self, fragment: int, values: Tensor) -> None:
         """Set the fragment's synchronised buffers."""
@@ -170,6 +206,16 @@ class TrainingState:
 
     def _optimizer_tensors(self) -> list[Tensor]:
         return list(tensors_in([optimizer.state for optimizer in self.optimizers]))
+
+
+def _spare_copy(tensor: Tensor) -> Tensor:
+    """Copy a tensor on its device, where the last step's gradients have left room. DDP keeps those, and may not."""
+    try:
+        return tensor.clone()
+    except RuntimeError as error:
+        if not is_out_of_memory(error):
+            raise
+    return tensor.to("cpu", copy=True)
 
 
 def check_model_and_optimizers(model: object, optimizer: object) -> None:

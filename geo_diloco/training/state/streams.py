@@ -23,8 +23,10 @@ UPLOAD_BUFFER_BYTES = 32 << 20
 class BufferPool:
     """Reuses up to `count` transfer buffers of `size` elements. A larger request gets an unpinned temporary."""
 
-    def __init__(self, size: int, count: int, device: torch.device) -> None:
+    def __init__(self, size: int, count: int, device: torch.device, *, rotates: bool = False) -> None:
+        """`rotates` says that buffers come back while they are in use, even without a GPU."""
         self._size, self._count, self._device = size, count, device
+        self._rotates = rotates or has_streams(device)
         self._free: deque[tuple[Tensor, Wait | None]] = deque()
         self._taken: dict[int, Tensor] = {}
 
@@ -32,7 +34,7 @@ class BufferPool:
         if num_elements > self._size:
             return zero_vector(num_elements)
         # On a GPU the buffer that was just returned may still be uploading, so rotate through all of them.
-        grows = has_streams(self._device) and len(self._free) + len(self._taken) < self._count
+        grows = self._rotates and len(self._free) + len(self._taken) < self._count
         buffer, wait = (
             (host_buffer(self._size, self._device), None) if grows or not self._free else self._free.popleft()
         )

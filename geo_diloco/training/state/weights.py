@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import Protocol
+from concurrent.futures import Future
+from typing import Any, Protocol
 
 import torch
 from torch import Tensor, nn
@@ -35,6 +36,9 @@ class Weights(Protocol):
 
     def write(self, fragment: int, vector: Tensor, *, plus: Tensor | None = None) -> None:
         """Set the fragment to `vector`, or to its sum with `plus`."""
+
+    def prepare_add(self, fragment: int, vector: Tensor, computed: Future[Any]) -> Future[Any]:
+        """Announce a vector that is still being `computed`. Once the result is done, `add` needs no network."""
 
     def add(self, fragment: int, vector: Tensor) -> Wait:
         """Add `vector` to the fragment. Wait before changing `vector`."""
@@ -78,6 +82,17 @@ class LocalWeights:
             else:
                 view.copy_(part + other)
         self._publish(fragment, views)
+
+    def write_parts(self, fragment: int, parts: Sequence[Tensor]) -> None:
+        """Like `write`, with a tensor for each view."""
+        self._reshard()
+        views = self._views(self._masters.tensors, fragment)
+        for view, part in zip(views, parts, strict=True):
+            view.copy_(part)
+        self._publish(fragment, views)
+
+    def prepare_add(self, fragment: int, vector: Tensor, computed: Future[Any]) -> Future[Any]:
+        return computed
 
     def add(self, fragment: int, vector: Tensor) -> Wait:
         self._reshard()

@@ -12,7 +12,6 @@ import torch.distributed as dist
 from safetensors.torch import load_file, save_file
 
 from geo_diloco.errors import RunDirError
-from geo_diloco.training.checkpoint.saving import write_shards
 from geo_diloco.training.checkpoint.store import load_learner
 from tests.support.torchrun import run_ranks
 from tests.support.training.checkpointed_script import Trainer
@@ -63,8 +62,6 @@ def check_rank_local_optimizer_state(folder: Path) -> None:
 
 def on_two_ranks(root: str) -> None:
     dist.init_process_group("gloo")
-    with pytest.raises(RunDirError, match=r"rank 1: .*missing"):
-        write_shards(Trainer("fsdp").state.saved, Path(root, "missing" * dist.get_rank()), dist.group.WORLD)
     for kind in KINDS:
         record(kind, Path(root, kind))
         check_resume(kind, Path(root, kind), 2)

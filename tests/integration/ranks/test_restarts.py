@@ -3,6 +3,7 @@
 import os
 import signal
 import subprocess
+from contextlib import chdir
 from pathlib import Path
 
 import pytest
@@ -41,7 +42,9 @@ def test_two_nodes_rejoin_as_the_same_peer_after_either_rank_is_killed(founder: 
 
     def node(number: int) -> Torchrun:
         options = ("--nnodes=2", f"--node-rank={number}", "--max-restarts=2")
-        return Torchrun(*options, *JOIN, "--parallel=fsdp", f"--run-dir=node-{number}", ranks=1, port=port)
+        Path(f"node-{number}").mkdir()
+        with chdir(f"node-{number}"):  # one path names two folders, as on nodes without a shared filesystem
+            return Torchrun(*options, *JOIN, "--parallel=fsdp", "--run-dir=/proc/self/cwd/run", ranks=1, port=port)
 
     with node(0) as first, node(1) as second:
         state = wait_merged(first)

@@ -5,6 +5,8 @@ from __future__ import annotations
 import copy
 import itertools
 import os
+from concurrent.futures import Future
+from unittest.mock import patch
 
 import pytest
 import torch
@@ -34,7 +36,16 @@ def check_weights(group: RankGroup, mode: str, dtype: torch.dtype, fragments: in
         own_a, own_b, out = (a, b, early) if group.is_leader else (None, None, None)
         actual.write(fragment, own_a, plus=own_b)
         wait = actual.start_read(fragment, out)
-        actual.add(fragment, own_b)()
+        computed = Future()
+        correction = torch.full((size,), torch.nan) if group.is_leader else None
+        arrived = actual.prepare_add(fragment, correction, computed if group.is_leader else None)
+        group.barrier()  # no rank has waited for the correction
+        if group.is_leader:
+            correction.copy_(b)
+        computed.set_result(True)
+        arrived.result()
+        with patch.object(actual, "_scatter", side_effect=AssertionError("a step waited for the network")):
+            actual.add(fragment, correction)()
         wait()
         delta = actual.read(fragment, minus=own_a)
         if group.is_leader:

@@ -13,8 +13,8 @@ from torch import Tensor, nn
 
 from geo_diloco.numerics.fragments import layout_from_module, plain_buffers
 from geo_diloco.training.checkpoint.contents import is_dtensor
-from geo_diloco.training.checkpoint.saving import write_shards
-from geo_diloco.training.checkpoint.store import begin_save, load_learner
+from geo_diloco.training.checkpoint.shard_storage import divide_shards
+from geo_diloco.training.checkpoint.store import WaitForShards, begin_save, load_learner, seal_file
 from geo_diloco.training.state.local import TrainingState
 
 
@@ -100,9 +100,15 @@ class Trainer:
         self.per_rank.state = (f"rank {self.rank}".encode(), torch.tensor(self.rank))
 
     def save(self, folder: Path, number: int = 1) -> None:
-        def write(draft: Path | None) -> None:
+        def write(draft: Path | None) -> WaitForShards:
             dist.broadcast_object_list(paths := [draft])
-            assert write_shards(self.state.saved, paths[0], dist.group.WORLD) == []
+            tensors, extra = self.state.saved.capture_rank()
+            assert extra["not_saved"] == []
+            shards = divide_shards(tensors, extra, dist.group.WORLD)
+            shards.stage()
+            shards.write(paths[0])
+            dist.barrier()
+            return lambda: {path.name: seal_file(path) for path in paths[0].iterdir()}
 
         if self.rank == 0:
             tensors, extra = self.state.capture()

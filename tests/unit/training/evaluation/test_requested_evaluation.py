@@ -1,6 +1,6 @@
 """A learner that measures for the syncer does not pass off its own limits as the run's loss."""
 
-from unittest.mock import MagicMock
+from unittest.mock import ANY, MagicMock
 
 import pytest
 import torch
@@ -56,7 +56,8 @@ def test_an_overflow_of_float16_is_measured_again_in_float32(factor, has_diverge
     for each in model.model.layers[0].mlp.parameters():
         each.data *= factor
     result = Asked(model, torch.float16).answer()
-    assert result == Asked(model).answer()
+    assert result.loss == Asked(model).answer().loss
+    assert result.paused_ms > 0
     assert (result.loss is None) == has_diverged
 
 
@@ -79,7 +80,7 @@ def test_a_pass_that_does_not_fit_is_halved_down_to_one_sequence():
     model = tiny_model()
     loss = Asked(model).answer().loss
     limit_rows(model, 1)
-    assert Asked(model).answer() == RequestEvaluated(3, pytest.approx(loss))
+    assert Asked(model).answer() == RequestEvaluated(3, pytest.approx(loss), ANY)
 
 
 @pytest.mark.parametrize("is_closing", [False, True])
