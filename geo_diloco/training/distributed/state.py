@@ -44,7 +44,7 @@ class DistributedState(TrainingState):
         layout: Layout,
         calls: RankCalls,
         files: RankFiles,
-        has_room: Callable[[int, int], bool],
+        has_room: Callable[[int, int], bool] = lambda num_bytes, ranks: True,
     ) -> None:
         """`has_room` says whether main memory can take some bytes more for each of a number of ranks."""
 

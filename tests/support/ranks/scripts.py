@@ -63,6 +63,7 @@ def step(peer: geo_diloco.Peer, learner: geo_diloco.Learner) -> bool:
 
 def train_and_resume() -> None:
     files.CHUNK_BYTES = 1000
+    files._PROBE += os.environ["RANK"]  # rank 1 does not see what rank 0 writes, as on a node with its own disk
     executor.BACKGROUND_ELEMENTS_MIN = 0
     settings = {"run_dir": f"node-{os.environ['RANK']}", "pace_ms": 20, "parallel": "ddp"}
     with pytest.raises(RunDirError, match="founder's folder"):
