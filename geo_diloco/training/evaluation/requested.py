@@ -96,6 +96,11 @@ class RequestedEvaluation:
             self._learner.warn("evaluation", f"this learner could not {what} this time: {one_line(error)}")
             on_failure()
 
+    def _begin(self) -> float:
+        """Return the time from which a pause counts. The rows are downloaded only once, so that must earn no rest."""
+        self._evaluator.batches()
+        return time.monotonic()
+
     # ---- audits
 
     def _audit(self, job: AuditJob) -> None:
@@ -106,14 +111,16 @@ class RequestedEvaluation:
             return measure_loss(sample, self._evaluator, self._peer.device, passes)
 
         losses: tuple[float | None, ...] = ()
-        began = time.monotonic()
+        paused_ms = 0
         with self._surviving("audit the learners' work"):
             self._yield_to_closing()
+            began = self._begin()
             with self._learner._measuring() as load:
                 load(job.fragment, job.theta)
                 losses = job.losses(partial(load, job.fragment), measure)
+            paused_ms = _ms_since(began)
             self._port.note("audit", "audited the learners' work for the syncer")
-        self._port.send(Audited(job.fragment, losses, _ms_since(began) if losses else 0))
+        self._port.send(Audited(job.fragment, losses, paused_ms))
 
     # ---- measurements
 
@@ -129,16 +136,16 @@ class RequestedEvaluation:
             self._evaluator.read_again()
         self.offer()  # the base may have gone to 4 bits since the last offer
         with self._surviving("measure the held-out loss", withdraw):
-            self._report(request, began)
+            self._report(request, deadline=began + ANSWERS_S)
 
     def _measure(self, request: EvaluationRequest) -> float | None:
         before_pass = (lambda: None) if request.is_final else self._yield_to_closing
         measure = partial(self._evaluator.measure, self._learner.model, before_pass=before_pass)
         return measure_loss(measure, self._evaluator, self._peer.device, self._passes)
 
-    def _report(self, request: EvaluationRequest, began: float) -> None:
+    def _report(self, request: EvaluationRequest, deadline: float) -> None:
         """The loss closes the request, so it comes last. Only the first answers follow it, since they take long."""
-        deadline = began + ANSWERS_S
+        began = self._begin()
         is_first = not (request.is_final or request.commits)
         with self._learner._measuring():
             loss = self._measure(request)
