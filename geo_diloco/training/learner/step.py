@@ -194,7 +194,10 @@ class Learner:
         self._load(setup)
         if sets_learning_rate:
             self.state.start_schedule(self._rate_factor())
-        self._step_started_at = setup.clock()
+        self._start_clocks()
+
+    def _start_clocks(self) -> None:
+        self._step_started_at = self._setup.clock()
         self._orders_s = 0.0
         """Seconds spent in the last `step` call, without its checkpoint. If the reported step time left them out,
         rounds would come too often.
