@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from geo_diloco.runtime.wire.group import GroupInvite
 
 GROUP_PORT = 31342
-_NOT_FOR_MEMBERS = ("data_dir", "backup", "contacts", "bootstraps")
+_NOT_FOR_MEMBERS = ("backup", "contacts", "bootstraps")
 
 app = typer.Typer(
     help="Create and manage a group: machines that join once, and then train each of your runs.",
@@ -240,6 +240,8 @@ def join_group(invite: GroupInvite, settings: PeerConfig, for_runs: Mapping[str,
     given = {**for_runs, **{flag_of(name): getattr(settings, name) for name in _NOT_FOR_MEMBERS}}
     if flag := next((flag for flag, value in given.items() if value), None):
         raise ConfigError(f"{flag} needs the invite of a single run, and this is a group's; leave it out")
+    if settings.data_dir is not None:  # a login, or another node, has another working folder
+        settings = settings.model_copy(update={"data_dir": settings.data_dir.absolute()})
     membership = MemberFolder(invite, settings.run_dir)
     launched = TorchrunNode.take_from_environment()
     if launched is not None and launched.local_rank > 0:
