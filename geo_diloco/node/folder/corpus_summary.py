@@ -24,7 +24,7 @@ class CorpusSummary(BaseModel):
     repeated_answers: Annotated[float, Field(ge=0, le=1)] = 0.0
     """The share of the measured conversations whose last answer a training row has too."""
     file_digests: list[str] = []
-    """The `files_digest` of each source, or "" for one that is served or remote. Earlier releases wrote none."""
+    """The `files_digest` of each source, or "" for one that is remote. Earlier releases wrote fewer, or none."""
 
 
 def has_summary(manifest: RunManifest) -> bool:

@@ -19,6 +19,7 @@ from geo_diloco.node.folder.prompting import write_prompting
 from geo_diloco.node.folder.row_descriptions import described_source, has_descriptions, store_guesses
 from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.node.machine.memory import available_memory
+from geo_diloco.node.startup.served_files import ServedFiles
 from geo_diloco.protocol.messages import BlobRef
 from geo_diloco.runtime.storage.assets import AssetStore
 from geo_diloco.runtime.storage.disk import atomic_write
@@ -91,6 +92,22 @@ def served_blobs(manifest: RunManifest, assets: Path, *, mirror: bool) -> list[B
     """Return the chunks that a standby holds: all of them as a mirror, else only the held-out ones."""
     indexes = _served_indexes(manifest, assets).values()
     return [chunk_ref(each) for index in indexes for each in (index.heldout, *(index.chunks if mirror else ()))]
+
+
+def serve_from_copy(manifest: RunManifest, store: AssetStore, part: int, root: Path, log: EventLog) -> bool:
+    """Let `store` make the chunks of a served source from the files below `root`. Return whether it can."""
+    spec = manifest.data.parts()[part]
+    index = read_index(manifest, store.root, part) if spec.serve else None
+    if index is None:
+        return False
+    origin = ServedFiles(read_files(store.root, part), root, index, spec, log)
+    try:
+        origin.check()
+    except DataError as error:
+        log.note("data", f"the corpus can't be served from its files: {error}", level="warning")
+        return False
+    store.blobs.origins.append(origin)
+    return True
 
 
 def own_sources(spec: DataSpec, data_dir: Path | None) -> list[str | None]:
@@ -223,7 +240,7 @@ def _scanned_chunks(
 
 def _digest_for_copies(files: FileList, spec: DataSpec) -> str:
     """Return the digest by which a learner recognises its own copy of a source, or "" if it needs no copy."""
-    if spec.serve or is_remote(files.root):
+    if is_remote(files.root):
         return ""
     try:
         return files_digest(files, Path(files.root))

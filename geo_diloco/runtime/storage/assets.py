@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import io
 import shutil
 from collections.abc import Iterable
 from pathlib import Path
+from typing import BinaryIO, Protocol
 
 from geo_diloco import system
 from geo_diloco.errors import RunDirError
 from geo_diloco.manifest import Asset, Digest
 from geo_diloco.protocol.messages import BlobRef
-from geo_diloco.runtime.storage.pieces import PIECE_BYTES, blob_ref, digest_from_index, piece_digests
+from geo_diloco.runtime.storage.pieces import PIECE_BYTES, blob_ref, digest_from_index, piece_digests, piece_size
 from geo_diloco.runtime.storage.store import BlobStore
 
 _BLOBS = ".blobs"
@@ -20,12 +22,55 @@ def ref_of(asset: Asset) -> BlobRef:
     return BlobRef(Digest(asset.digest), asset.size)
 
 
+class BlobOrigin(Protocol):
+    """Makes blobs from files outside the store."""
+
+    def size_of(self, digest: str) -> int | None:
+        """Return None for a blob that it does not make. Never blocks."""
+
+    def read(self, digest: str) -> bytes:
+        """Return a verified blob. Raises BlobError."""
+
+
+class AssetBlobs(BlobStore):
+    """A store that also holds the blobs of its `origins`, without writing them."""
+
+    def __init__(self, root: Path) -> None:
+        super().__init__(root)
+        self.origins: list[BlobOrigin] = []
+
+    def open(self, ref: BlobRef) -> BinaryIO:
+        data = self._made(ref)
+        return super().open(ref) if data is None else io.BytesIO(data)
+
+    def index(self, ref: BlobRef) -> bytes:
+        data = self._made(ref)
+        return super().index(ref) if data is None else b"".join(piece_digests(data))
+
+    def read_piece(self, ref: BlobRef, i: int) -> bytes:
+        data = self._made(ref)
+        if data is None:
+            return super().read_piece(ref, i)
+        return data[i * PIECE_BYTES : i * PIECE_BYTES + piece_size(ref.size, i)]
+
+    def _size_of(self, digest: str) -> int | None:
+        sizes = (origin.size_of(digest) for origin in self.origins)
+        return next(filter(None, sizes), None) or super()._size_of(digest)
+
+    def _made(self, ref: BlobRef) -> bytes | None:
+        """Return the blob from its origin, or None if it has none or is on disk."""
+        for origin in self.origins:
+            if origin.size_of(ref.digest) == ref.size and super()._size_of(ref.digest) != ref.size:
+                return origin.read(ref.digest)
+        return None
+
+
 class AssetStore:
     """Stores each asset as a blob that peers can fetch, with a hard link under its name. Nothing is pruned."""
 
     def __init__(self, root: Path) -> None:
         self.root = root
-        self.blobs = BlobStore(root / _BLOBS)
+        self.blobs = AssetBlobs(root / _BLOBS)
 
     @classmethod
     def create(cls, root: Path) -> AssetStore:

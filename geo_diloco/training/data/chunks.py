@@ -19,6 +19,9 @@ RECORDS_MAX = 1 << 22
 _HEADER = struct.Struct("<B?I")
 """The record's kind, whether it ends a document, and its length in bytes."""
 _TEXT, _TOKENS, _CONVERSATION = range(3)
+_FRAME_START = zstandard.FRAME_HEADER + b"\xa0"
+"""Begins a zstd frame of one segment, whose size follows in four bytes (RFC 8878)."""
+_FRAME_BLOCK_BYTES = 1 << 17
 
 
 def encode_chunk(records: Iterable[CorpusRecord]) -> bytes:
@@ -64,6 +67,16 @@ def record_hash(data: bytes) -> int:
 
 def compress(data: bytes) -> bytes:
     return zstandard.ZstdCompressor(level=3, write_checksum=True).compress(data)
+
+
+def plain_frame(data: bytes) -> bytes:
+    """Wrap data for `decompress` without compressing it. Unlike `compress`, this gives the same bytes everywhere."""
+    parts: list[bytes | memoryview] = [_FRAME_START, len(data).to_bytes(4, "little")]
+    for start in range(0, max(1, len(data)), _FRAME_BLOCK_BYTES):
+        block = memoryview(data)[start : start + _FRAME_BLOCK_BYTES]
+        is_last = start + len(block) == len(data)
+        parts += [(len(block) << 3 | is_last).to_bytes(3, "little"), block]
+    return b"".join(parts)
 
 
 def decompress(data: bytes) -> bytes:
