@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import threading
 from collections.abc import Callable, Iterator
 from typing import TypeVar
 
@@ -12,6 +13,7 @@ from geo_diloco.config import PeerConfig
 from geo_diloco.errors import UserError
 from geo_diloco.node.api.session import PeerSession
 from geo_diloco.node.handlers.learner import LearnerHandler
+from geo_diloco.node.loader.ahead import read_ahead
 from geo_diloco.node.loader.batches import LeasedBatches, SequenceSource
 from geo_diloco.node.loader.data import PeerData
 from geo_diloco.protocol.effects import StartTraining
@@ -39,6 +41,9 @@ class PeerReader:
         self._downloader = join.downloader()
         self._downloads = BlobStore(session.run_dir.cache / "downloads")
         self._downloads.sweep(())
+        self._downloading: set[BlobRef] = set()
+        self._download_ended = threading.Condition()
+        self._config = config
         self._data = self._data_for(config)
         self.smallest_step = 1
         """The sequences below which a step does not follow the run's plan."""
@@ -52,6 +57,7 @@ class PeerReader:
 
     def use_settings(self, config: PeerConfig) -> None:
         """Apply `config` to the data that is opened from now on."""
+        self._config = config
         self._data = self._data_for(config)
 
     def check(self) -> None:
@@ -143,7 +149,7 @@ class PeerReader:
     def _sequences(self, size: int | None) -> Tensor:
         if self._manifest.data.leased_shares:
             if self._leased is None:
-                self._leased = self._lease(self._open_source())
+                self._leased = self._lease(read_ahead(self._open_source(), self._config))
             return self._leased.next_batch(self._session.check, size)
         allotment = None if self._handler is None else self._handler.allotment
         assert allotment is not None
@@ -183,13 +189,21 @@ class PeerReader:
         return self._source
 
     def _fetch_chunk(self, ref: BlobRef) -> bytes:
-        """Download a chunk of a served corpus. Only its tokens are cached."""
-        download = self._downloader.fetch(ref, self._downloads, "the corpus")
-        self._session.thread.wait(download, check=self._data.check_open)
+        """Download a chunk of a served corpus. Only its tokens are cached. Thread-safe."""
+        with self._download_ended:  # chunks with the same content share one file
+            self._download_ended.wait_for(lambda: ref not in self._downloading)
+            self._downloading.add(ref)
         try:
-            return self._downloads.get(ref)
+            download = self._downloader.fetch(ref, self._downloads, "the corpus")
+            self._session.thread.wait(download, check=self._data.check_open)
+            try:
+                return self._downloads.get(ref)
+            finally:
+                self._downloads.delete(ref)
         finally:
-            self._downloads.delete(ref)
+            with self._download_ended:
+                self._downloading.remove(ref)
+                self._download_ended.notify_all()
 
     def _close(self) -> None:
         if self._source is not None:

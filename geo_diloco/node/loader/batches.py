@@ -19,6 +19,7 @@ from torch import Tensor
 from geo_diloco.common.observability import EventLog
 from geo_diloco.errors import DataError
 from geo_diloco.manifest import DataSpec
+from geo_diloco.node.loader.ahead import Position, ReadAhead
 from geo_diloco.protocol.effects import ReadShares
 from geo_diloco.protocol.events import SharesRead
 from geo_diloco.protocol.messages import ShareCursor
@@ -26,7 +27,7 @@ from geo_diloco.protocol.shares.table import END
 from geo_diloco.runtime.driver import Driver
 
 PREFETCH_BATCHES = 16
-"""The most batches that are read ahead. Reading resumes when half of them are left, which saves thread switches."""
+"""The most batches that are queued. Reading resumes when half of them are left, which saves thread switches."""
 GRANT_WAIT_S = 10.0
 """How long a learner without shares waits before it reads data without a lease. One that lost its link does not."""
 POLL_S = 0.1
@@ -52,6 +53,7 @@ class LeasedBatches:
 
     def __init__(self, driver: Driver, source: SequenceSource, spec: DataSpec, log: EventLog) -> None:
         self._driver, self._source, self._spec, self._log = driver, source, spec, log
+        self._ahead = source if isinstance(source, ReadAhead) else None
         self._loop = asyncio.get_running_loop()
         self._changed = threading.Condition()
         """Guards everything below."""
@@ -104,6 +106,8 @@ class LeasedBatches:
             self._is_closed = True
             self._queue.clear()
             self._changed.notify_all()
+        if self._ahead is not None:
+            self._ahead.close()
         self._thread.join(CLOSE_S)
 
     def _wait_for_item(self, check: Callable[[], None]) -> None:
@@ -135,6 +139,7 @@ class LeasedBatches:
                 self._taken = {n: max(cursor, self._taken.get(n, 0)) for n, cursor in effect.shares}
                 self._queued = {n: max(cursor, self._queued.get(n, 0)) for n, cursor in self._taken.items()}
                 self._queue = deque(item for item in self._queue if item.cursor > self._taken.get(item.number, END))
+                self._announce_shares()
             self._changed.notify_all()
 
     def _report(self) -> None:
@@ -146,6 +151,15 @@ class LeasedBatches:
 
     def _next_share(self) -> ShareCursor | None:
         return min((ShareCursor(n, cursor) for n, cursor in self._queued.items() if cursor < END), default=None)
+
+    def _announce_shares(self, *unleased: Position) -> None:
+        if self._ahead is None:
+            return
+        num_shares = self._spec.leased_shares
+        with self._changed:
+            unread = sorted((n, cursor) for n, cursor in self._queued.items() if n != _UNLEASED and cursor < END)
+            leased = [Position(n % num_shares, n // num_shares, cursor) for n, cursor in unread]
+            self._ahead.expect(leased or unleased)
 
     def _prefetch(self) -> None:
         try:
@@ -167,8 +181,10 @@ class LeasedBatches:
                     return
             if start.number == _UNLEASED:
                 share = spare = (spare + 1) % num_shares
+                self._announce_shares(Position(share, epoch, start.cursor))
             else:
                 epoch, share = divmod(start.number, num_shares)
+                self._announce_shares()
             if self._read_share(start, share, epoch):
                 empty.clear()
             elif start.cursor == 0:

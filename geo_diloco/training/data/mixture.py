@@ -6,6 +6,7 @@ every other source. Those spans follow one another through the epochs, so a sour
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from fractions import Fraction
 from typing import Any
@@ -16,9 +17,11 @@ from numpy.typing import NDArray
 from geo_diloco.manifest import DataSpec, RunManifest
 from geo_diloco.training.data.index import FileList
 from geo_diloco.training.data.order import permutation
-from geo_diloco.training.data.streaming import ChunkSource, Sequences, resume
+from geo_diloco.training.data.streaming import ChunkId, ChunkSource, Sequences, resume
 
 SMALL_SEQUENCES = 20
+SPAN_CHUNKS_MAX = 64
+"""The most chunks of a span that are read ahead. Wrong sizes can make a span of any length."""
 
 
 def heldout_sequences(manifest: RunManifest, files: FileList, size: int) -> int:
@@ -53,7 +56,19 @@ class Mixture:
         """The non-leading sources, each with its number of chunks per part of the leading source."""
 
     def sequences(self, share: int, epoch: int, cursor: int) -> Sequences:
-        return resume(self._lead.parts_of(share, epoch), lambda part: self.part(part, epoch), cursor)
+        return resume(self.parts_of(share, epoch), lambda part: self.part(part, epoch), cursor)
+
+    def parts_of(self, share: int, epoch: int) -> range:
+        return self._lead.parts_of(share, epoch)
+
+    def chunks_of(self, part: int, epoch: int) -> list[ChunkId]:
+        """Return the chunks that a part is expected to need."""
+        chunks = self._lead.chunks_of(part, epoch)
+        place = epoch * self._lead.num_parts + part
+        for source, step in self._others:
+            positions = range(math.floor(place * step), math.ceil((place + 1) * step))
+            chunks += [(source, source.chunk_at(position)) for position in positions[:SPAN_CHUNKS_MAX]]
+        return chunks
 
     def part(self, part: int, epoch: int) -> NDArray[Any]:
         own, place = self._lead.part(part, epoch), epoch * self._lead.num_parts + part

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import functools
 import math
 from collections.abc import Callable, Container, Generator, Iterator
 from fractions import Fraction
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 from numpy.typing import NDArray
@@ -24,6 +25,15 @@ CURSOR_STRIDE = 1 << 28
 """The multiplier in a cursor: `finished_parts * CURSOR_STRIDE + sequences_read_from_the_current_part`."""
 
 Sequences = Generator[tuple[NDArray[Any], int], None, None]
+ChunkId = tuple["ChunkSource", int]
+
+
+class Fetched(NamedTuple):
+    """A chunk that is yet to be tokenised."""
+
+    number: int
+    cache_key: str
+    data: bytes
 
 
 class DataSource(Protocol):
@@ -54,9 +64,18 @@ class ChunkSource:
         close: Callable[[], None] = lambda: None,
         cache: TokenCache | None = None,
         mutable: bool = False,
+        concurrent: bool = False,
     ) -> None:
-        """`read` returns an encoded chunk by number. A `mutable` corpus is read even when its tokens are cached."""
-        self._spec, self._index, self._read, self._encoder = spec, index, read, encoder
+        """`read` returns an encoded chunk by number. A `mutable` corpus is read even when its tokens are cached.
+
+        `concurrent`: several threads may call `read`, and therefore `fetch`, at once.
+        """
+        self._spec, self._index, self._read = spec, index, read
+        self.encoder = encoder
+        self.concurrent = concurrent
+        self.buffered: Callable[[ChunkId], NDArray[np.uint32]] | None = None
+        """Supplies the tokens of chunks, if a loader calls `fetch` and `encode` ahead of time."""
+        self._order = functools.lru_cache(2)(lambda epoch: permutation(index.num_chunks, spec.seed, epoch))
         self._close, self._cache, self._mutable = close, cache, mutable
         self.cache_prefix = "chunk"
         """The prefix of this source's cache keys. Sources that share a cache need different ones."""
@@ -77,20 +96,25 @@ class ChunkSource:
 
     def rows(self, number: int, *, from_end: bool = False) -> NDArray[Any]:
         """Return the sequences of one chunk."""
-        return self._encoder.sequences(self.tokens(number), self._spec.sequence_length, from_end=from_end)
+        return self.encoder.sequences(self.tokens(number), self._spec.sequence_length, from_end=from_end)
 
     def part(self, number: int, epoch: int) -> NDArray[Any]:
         chunk, place = divmod(number, self._slices)
         rows = self._shuffled(chunk, epoch)
         return rows[place * len(rows) // self._slices : (place + 1) * len(rows) // self._slices]
 
+    def chunks_of(self, part: int, epoch: int) -> list[ChunkId]:
+        return [(self, part // self._slices)]
+
+    def chunk_at(self, position: int) -> int:
+        """Return the chunk at a position of `span`."""
+        epoch, chunk = divmod(position, self.num_chunks)
+        return int(self._order(epoch)[chunk]) if self._index.random_access else chunk
+
     def span(self, start: Fraction, stop: Fraction, limit: int) -> Iterator[NDArray[Any]]:
         """Yield up to about `limit` sequences between two positions, which count chunks through all epochs."""
         for position in range(math.floor(start), math.ceil(stop)):
-            epoch, chunk = divmod(position, self.num_chunks)
-            if self._index.random_access:
-                chunk = int(permutation(self.num_chunks, self._spec.seed, epoch)[chunk])
-            rows = self._shuffled(chunk, epoch)
+            rows = self._shuffled(self.chunk_at(position), position // self.num_chunks)
             yield (rows := rows[max(0, int((start - position) * len(rows))) : int((stop - position) * len(rows))])
             if (limit := limit - max(1, len(rows))) <= 0:
                 return
@@ -104,21 +128,33 @@ class ChunkSource:
 
     def tokens(self, number: int) -> NDArray[np.uint32]:
         """Return the tokens of one chunk."""
+        if self.buffered is not None:
+            return self.buffered((self, number))
+        found = self.fetch(number)
+        return self.encode(found) if isinstance(found, Fetched) else found
+
+    def fetch(self, number: int) -> NDArray[np.uint32] | Fetched:
+        """Return a chunk's tokens if they are cached, and otherwise the chunk."""
         data = self._read(number) if self._mutable else None
         key = f"{self.cache_prefix}-{number}" if data is None else content_digest(data)
         tokens = None if self._cache is None else self._cache.get(key)
-        if tokens is None:
-            records = decode_chunk(self._read(number) if data is None else data)
-            if number == HELDOUT and self.left_out:
-                records = (each for each in records if record_key(each) not in self.left_out)
-            tokens = self._encoder.encode(records)
-            if self._cache is not None:
-                self._cache.put(key, tokens)
+        if tokens is not None:
+            return tokens
+        return Fetched(number, key, self._read(number) if data is None else data)
+
+    def encode(self, chunk: Fetched) -> NDArray[np.uint32]:
+        """Tokenise and cache a chunk. Up to `encoder.concurrency` threads may do so at once."""
+        records = decode_chunk(chunk.data)
+        if chunk.number == HELDOUT and self.left_out:
+            records = (each for each in records if record_key(each) not in self.left_out)
+        tokens = self.encoder.encode(records)
+        if self._cache is not None:
+            self._cache.put(chunk.cache_key, tokens)
         return tokens
 
     def close(self) -> None:
         self._close()
-        self._encoder.close()
+        self.encoder.close()
 
     def parts_of(self, share: int, epoch: int) -> range:
         # A learner's own data can have fewer parts than the run has shares.

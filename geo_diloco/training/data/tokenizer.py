@@ -38,6 +38,11 @@ class Encoder:
         self.bos: int | None = tokenizer.bos_token_id if bos and tokenizer is not None else None
         self._narrowest = np.min_scalar_type(255 if tokenizer is None else max(len(tokenizer), 256))
 
+    @property
+    def concurrency(self) -> int:
+        """How many threads may call `encode` at once."""
+        return 1
+
     def close(self) -> None:
         """Release resources. Only subclasses have any."""
 

@@ -16,6 +16,7 @@ from geo_diloco.errors import DataError
 from geo_diloco.manifest import DataSpec, Seq
 from geo_diloco.node.api.thread import NodeThread
 from geo_diloco.node.loader import batches
+from geo_diloco.node.loader.ahead import ReadAhead
 from geo_diloco.protocol.effects import PersistAccounts
 from geo_diloco.protocol.events import Disconnected, Event, Received, Saved
 from geo_diloco.protocol.messages import ShareCursor, ShareGrant
@@ -23,12 +24,15 @@ from geo_diloco.protocol.shares.table import END
 from geo_diloco.runtime.driver import Driver
 from tests.support.protocol.chains import FOUNDER, FOUNDER_BOOT
 from tests.support.protocol.single import begun
+from tests.support.waiting import wait_until
+from tests.unit.node.loader.test_ahead import chunks, listed
 
 
 class Loader:
     """Four shares whose sequences are [epoch, share, index], in batches of two."""
 
-    def __init__(self, is_connected=True) -> None:
+    def __init__(self, is_connected=True, source=None) -> None:
+        self.source = source or self
         self.is_connected = is_connected
         self.lengths = [3, 0, 10**9, 10**9]
         self.num_read = 0
@@ -43,7 +47,8 @@ class Loader:
         if not self.is_connected:
             self.driver.feed(Disconnected(FOUNDER, "not yet"))
         self.driver.interpret({PersistAccounts: self.saves.append})
-        return await batches.LeasedBatches.open(self.driver, self, DataSpec(batch_size=2, leased_shares=4), EventLog())
+        spec = DataSpec(batch_size=2, leased_shares=4)
+        return await batches.LeasedBatches.open(self.driver, self.source, spec, EventLog())
 
     def sequences(self, share: int, epoch: int, cursor: int) -> Iterator[tuple[np.ndarray, int]]:
         if self.lengths[share] < 0:
@@ -86,6 +91,25 @@ def test_batches_span_shares_and_a_checkpoint_counts_only_what_was_taken(loader:
     loader.feed(Saved(1, 1, 6))
     assert dict(loader.saves[0].shares) == {0: END, 1: END, 6: 1}
     assert loader.num_read <= 2 * batches.PREFETCH_BATCHES + 3
+
+
+def test_a_restart_with_a_full_buffer_neither_repeats_nor_skips_data() -> None:
+    cursors = {0: 0, 1: 0, 2: 0}
+    trained = []
+    for steps in (23, 30, 67):
+        reads: list[int] = []
+        loader = Loader(source=ReadAhead(chunks(reads.append, count=80)))
+        try:
+            loader.grant(cursors)
+            trained += [row for _ in range(steps) for row in loader.take()]
+            wait_until(lambda reads=reads: 59 in reads, "the last leased chunk")
+            loader.feed(Saved(1, 1, 6))
+            cursors |= dict(loader.saves[0].shares)
+        finally:
+            loader.batches.close()
+            loader.thread.stop()
+        assert len(reads) == len(set(reads))
+    assert trained == [row for row, _ in listed(chunks(count=80), [(share, 0, 0) for share in range(3)])]
 
 
 def test_reading_resumes_after_the_queue_was_full(loader: Loader) -> None:
