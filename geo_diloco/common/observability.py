@@ -27,6 +27,7 @@ TOPICS_MAX = 1024
 LOG_SEGMENT_BYTES = 512 << 10
 LOG_SEGMENTS_KEPT = 3
 PROGRESS_EVERY_S = 10.0
+_BAR_WIDTH = 20
 
 
 class EventLog:
@@ -155,8 +156,9 @@ class EventLog:
 class TaskProgress:
     """Logs the progress of a long task in megabytes: at its start, then every few seconds."""
 
-    def __init__(self, log: EventLog, topic: str, description: str, total_bytes: int) -> None:
+    def __init__(self, log: EventLog, topic: str, description: str, total_bytes: int, *, has_bar: bool = False) -> None:
         self.done = 0
+        self._has_bar = has_bar
         self._log, self._topic, self._description, self._total = log, topic, description, total_bytes
         self._logged_at = time.monotonic()
         log.note(topic, f"{description} ({total_bytes / 1e6:,.1f} MB)")
@@ -165,7 +167,10 @@ class TaskProgress:
         self.done = done_bytes
         if time.monotonic() - self._logged_at >= PROGRESS_EVERY_S:
             self._logged_at = time.monotonic()
-            self._log.note(self._topic, f"{self._description}: {done_bytes / 1e6:,.1f} of {self._total / 1e6:,.1f} MB")
+            amount = f"{done_bytes / 1e6:,.1f} of {self._total / 1e6:,.1f} MB"
+            filled = "#" * (_BAR_WIDTH * done_bytes // max(1, self._total))
+            bar = f"[{filled:-<{_BAR_WIDTH}}] " if self._has_bar else ""
+            self._log.note(self._topic, f"{self._description}: {bar}{amount}")
 
 
 def printable(text: str) -> str:

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from torch import nn
 
-from geo_diloco.common.observability import EventLog, TaskProgress, printable, size_text
+from geo_diloco.common.observability import EventLog, printable, size_text
 from geo_diloco.errors import DataError, ModelError
 from geo_diloco.manifest import SCRIPT_SHARES, DataSpec, Digest, RunManifest
 from geo_diloco.node.folder.corpus_summary import CorpusSummary, has_summary, write_summary
@@ -19,6 +19,8 @@ from geo_diloco.node.folder.prompting import write_prompting
 from geo_diloco.node.folder.row_descriptions import described_source, has_descriptions, store_guesses
 from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.node.machine.memory import available_memory
+from geo_diloco.node.startup.indexing import SourceIndexer
+from geo_diloco.node.startup.scan_journal import ScanJournal, ScanJournals
 from geo_diloco.node.startup.served_files import ServedFiles
 from geo_diloco.protocol.messages import BlobRef
 from geo_diloco.runtime.storage.assets import AssetStore
@@ -40,7 +42,6 @@ from geo_diloco.training.data.index import (
 from geo_diloco.training.data.local import (
     check_has_sequence,
     chunk_function,
-    files_digest,
     source_in,
     source_name,
     split_pattern,
@@ -106,7 +107,7 @@ def serve_from_copy(manifest: RunManifest, store: AssetStore, part: int, root: P
     except DataError as error:
         log.note("data", f"the corpus can't be served from its files: {error}", level="warning")
         return False
-    store.blobs.origins.append(origin)
+    store.blobs.origins.insert(0, origin)
     return True
 
 
@@ -128,7 +129,12 @@ def own_sources(spec: DataSpec, data_dir: Path | None) -> list[str | None]:
 
 
 def prepare_corpus(
-    manifest: RunManifest, store: AssetStore, data_dir: Path | None, log: EventLog, model: nn.Module | None = None
+    manifest: RunManifest,
+    store: AssetStore,
+    data_dir: Path | None,
+    log: EventLog,
+    model: nn.Module | None = None,
+    journals: ScanJournals | None = None,
 ) -> RunManifest:
     """Check and index the corpus, and return the manifest with its shares and chat settings. Raises DataError."""
     spec, note = manifest.data, partial(log.note, "data")
@@ -150,7 +156,7 @@ def prepare_corpus(
             if spec.chat is None and any(each.is_chat for each in files):
                 manifest = prepare_chat(manifest, store.root, note, model)
                 _check_template_is_trained(manifest, store.root, model)
-            shares = _index_sources(manifest, files, store, log)
+            shares = _index_sources(manifest, files, store, log, journals)
             guesses = [each.descriptions() for each in files]
         except DataError as error:
             # The data may exist on the learners only, or be read by the loader of a factory's model.
@@ -180,13 +186,19 @@ def _check_template_is_trained(manifest: RunManifest, assets: Path, model: nn.Mo
         )
 
 
-def _index_sources(manifest: RunManifest, files: list[FileList], store: AssetStore, log: EventLog) -> int:
+def _index_sources(
+    manifest: RunManifest, files: list[FileList], store: AssetStore, log: EventLog, journals: ScanJournals | None
+) -> int:
     """Write each source's index, and the summary. Return the number of shares."""
     spec, length = manifest.data, manifest.data.sequence_length
     sizes, shares = [], []
     left_out: list[int] = []
     answers: list[bool] = []
+    digests: list[str] = []
     habits = ChatHabits()
+    for each, own in zip(files, spec.parts(), strict=True):
+        if _is_scanned(each, own):
+            each.check_indexable()
     with closing(run_encoder(manifest, store.root)) as encoder:
         for part, (each, own) in enumerate(zip(files, spec.parts(), strict=True)):
             name, found = source_name(own.source), survey(each, own, encoder, length=length)
@@ -194,9 +206,12 @@ def _index_sources(manifest: RunManifest, files: list[FileList], store: AssetSto
             for line in found.loss_lines(length, with_empty=False):
                 log.note("data", f"{name}: {line}", level="warning")
             sizes.append(found.sequences(length, packing=bool(spec.chat and spec.chat.packing)))
-            index, repeats = _build_index(manifest, own, each, sizes[-1], encoder, store, log)
-            left_out += _left_out(repeats, name, log)
-            answers += repeats.answers()
+            open_journal = partial(journals.open, part) if journals else None
+            indexer = _build_index(manifest, own, each, sizes[-1], encoder, store, log, open_journal)
+            index = indexer.index
+            digests.append(indexer.files_digest)
+            left_out += _left_out(indexer.repeats, name, log)
+            answers += indexer.repeats.answers()
             (store.root / INDEX_ASSET).parent.mkdir(exist_ok=True)
             (store.root / _asset_name(INDEX_ASSET, part)).write_bytes(index.to_bytes())
             (store.root / _asset_name(FILES_ASSET, part)).write_bytes(each.to_bytes())
@@ -213,7 +228,7 @@ def _index_sources(manifest: RunManifest, files: list[FileList], store: AssetSto
         epoch_tokens=epoch,
         left_out=left_out[:REPEATS_MAX],
         repeated_answers=repeated,
-        file_digests=[_digest_for_copies(*each) for each in zip(files, spec.parts(), strict=True)],
+        file_digests=digests,
     )
     write_summary(store.root, summary)
     budget = f", so stop.tokens is about {manifest.stop.tokens / epoch:.2f} epochs" if manifest.stop.tokens else ""
@@ -238,14 +253,8 @@ def _scanned_chunks(
     return lambda number: decompress(store.blobs.get(chunk_ref(index.chunk(number))))
 
 
-def _digest_for_copies(files: FileList, spec: DataSpec) -> str:
-    """Return the digest by which a learner recognises its own copy of a source, or "" if it needs no copy."""
-    if is_remote(files.root):
-        return ""
-    try:
-        return files_digest(files, Path(files.root))
-    except OSError as error:
-        raise DataError(f"{files.name} can't be read: {error.strerror or error}") from error
+def _is_scanned(files: FileList, spec: DataSpec) -> bool:
+    return spec.serve or not is_remote(spec.source) or sum(each.weight for each in files.train) <= REMOTE_SCAN_BYTES_MAX
 
 
 def _left_out(repeats: RepeatFinder, name: str, log: EventLog) -> list[int]:
@@ -265,7 +274,8 @@ def _build_index(
     encoder: Encoder,
     store: AssetStore,
     log: EventLog,
-) -> tuple[CorpusIndex, RepeatFinder]:
+    open_journal: Callable[[str], ScanJournal | None] | None,
+) -> SourceIndexer:
     def publish(blob: bytes) -> tuple[str, int]:
         ref = store.add(blob)
         return ref.digest, ref.size
@@ -274,12 +284,14 @@ def _build_index(
     builder = IndexBuilder(
         files, spec, vocabulary=vocabulary, publish=publish if spec.serve else None, sequences=sequences
     )
-    scan = spec.serve or not remote or builder.corpus_bytes <= REMOTE_SCAN_BYTES_MAX
+    scan = _is_scanned(files, spec)
     with closing(builder.reader) as reader:
-        progress = TaskProgress(log, "data", f"checking {spec.source}", reader.train.size)
-        wanted = heldout_sequences(manifest, files, sequences)
-        index = builder.build(wanted, scan=scan, finds_repeats=True, progress=progress.update)
-        empty = sum(order.num_empty for order in {reader.train, reader.heldout})
+        indexer = SourceIndexer(builder, heldout_sequences(manifest, files, sequences), store, log)
+        if scan:
+            indexer.scan(files, spec, vocabulary, open_journal)
+        index = indexer.index
+        if spec.serve and files.is_token_shards:
+            store.blobs.origins.append(ServedFiles(files, Path(files.root), index, spec, log))
         source = ChunkSource(spec, index, _scanned_chunks(reader, index, spec, store), encoder)
         if not len(source.heldout()):
             why = f"{source_name(spec.source)} is too small to hold out a sequence"
@@ -287,13 +299,16 @@ def _build_index(
         check_has_sequence(source, index, files, spec)
     share = spec.heldout_share if index.heldout_below else index.train.start / index.train.stop
     held_out = f"{len(files.heldout)} file(s)" if files.heldout else f"{share:.1%}"
-    checked = f"{empty:,} empty rows skipped" if scan else "too large to check completely: only samples were read"
-    size = f"{len(files.train):,} training file(s), about {size_text(builder.corpus_bytes)}"
+    checked = (
+        f"{indexer.empty_rows:,} empty rows skipped"
+        if scan
+        else "too large to check completely: only samples were read"
+    )
+    size = f"{len(files.train):,} training file(s), about {size_text(files.train_bytes)}"
     log.note("data", f"{size}, in {index.num_shares} shares; {held_out} held out; {checked}")
     if not spec.serve and not remote:
         log.note("data", "the corpus stays on this machine: learners need a copy, or set serve = true under [data]")
-    assert builder.repeats is not None
-    return index, builder.repeats
+    return indexer
 
 
 def find_files(source: str, manifest: RunManifest, folder: RunDir, log: EventLog, part: int = 0) -> FileList:
@@ -325,7 +340,7 @@ def _released_rules(manifest: RunManifest) -> Released:
 
 
 def check_served_corpus(manifest: RunManifest, store: AssetStore, log: EventLog, *, is_exposed: bool = False) -> None:
-    """Announce that the founder serves the corpus, and rebuild lost chunks from the source files.
+    """Announce that the founder serves the corpus, and make the chunks that it lacks from the source files.
 
     `is_exposed` says whether other machines can reach this one.
     """
@@ -334,23 +349,41 @@ def check_served_corpus(manifest: RunManifest, store: AssetStore, log: EventLog,
         return
     size = size_text(sum(chunk.size for index in indexes.values() for chunk in index.chunks))
     who = "anyone with an invite" if manifest.admission == "token" else "anyone who can reach this peer or a mirror"
-    text = f"serving the corpus ({size} compressed): {who} can download it"
+    text = f"serving the corpus ({size} in chunks): {who} can download it"
     is_local = any(not is_remote(manifest.data.parts()[part].source) for part in indexes)
     if is_exposed and is_local and manifest.admission == "open":
         text = (
             f"warning: this run is public: anyone who can reach this machine can download your data ({size} "
-            "compressed) and the model, and can train. For a private run, stop this one and start a new one with "
+            "in chunks) and the model, and can train. For a private run, stop this one and start a new one with "
             '`init --private`, or with admission = "token" at the top of the manifest'
         )
     log.note("data", text, level="info" if manifest.admission == "token" else "warning")
     for part, index in indexes.items():
         lost = [n for n in range(HELDOUT, index.num_chunks) if not store.blobs.has(chunk_ref(index.chunk(n)))]
+        if not lost:
+            continue
         try:
-            if lost:
-                _rebuild(lost, read_files(store.root, part), index, manifest.data, store)
+            files = read_files(store.root, part)
+            if files.is_token_shards:
+                _serve_shards(files, index, manifest.data, store, log)
+            else:
+                _rebuild(lost, files, index, manifest.data, store)
         except DataError as error:
             problem = f"{len(lost)} chunk(s) are lost and can't be rebuilt ({error})"
             log.note("data", f"{problem}; copy {store.root} from a standby or a backup", level="warning")
+
+
+def _serve_shards(files: FileList, index: CorpusIndex, spec: DataSpec, store: AssetStore, log: EventLog) -> None:
+    """Files that are missing now are served as soon as they are back."""
+    origin = ServedFiles(files, Path(files.root), index, spec, log)
+    store.blobs.origins.append(origin)
+    try:
+        origin.check()
+    except DataError as error:
+        remedy = f"learners without a copy wait until the run's token files are back in {files.root}, or linked there"
+        log.note("data", f"{error}. Unless a standby serves them, {remedy}", level="warning")
+    else:
+        log.note("data", f"the token files are served from {files.root}; keep them there, unchanged")
 
 
 def _rebuild(lost: list[int], files: FileList, index: CorpusIndex, spec: DataSpec, store: AssetStore) -> None:

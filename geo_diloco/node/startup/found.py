@@ -42,6 +42,7 @@ from geo_diloco.node.resources.weights import parameters_in_files
 from geo_diloco.node.startup.consent import record_founder
 from geo_diloco.node.startup.corpus import check_served_corpus, prepare_corpus
 from geo_diloco.node.startup.repair import open_chain, reconnect_chain
+from geo_diloco.node.startup.scan_journal import JOURNALS, ScanJournals
 from geo_diloco.node.startup.scratch import map_state_if_needed
 from geo_diloco.numerics.fragments import (
     Layout,
@@ -128,7 +129,8 @@ def _create_run(manifest: RunManifest, config: PeerConfig, *, quiet: bool) -> No
             for stale in (run_dir.manifest, run_dir.layout, run_dir.token, run_dir.tape, run_dir.addresses):
                 stale.unlink(missing_ok=True)  # left by a failed founding
             atomic_write(run_dir.origin, origin_digest(manifest))
-            manifest, model, layout, allocated = _complete_manifest(manifest, run_dir, config)
+            with ScanJournals((config.run_dir or root.parent) / JOURNALS) as journals:
+                manifest, model, layout, allocated = _complete_manifest(manifest, run_dir, config, journals)
             if config.run_dir is None:
                 run_dir.root = settle_draft(root, manifest.run_id())
             run_dir.lock_identity(manifest.founder)
@@ -140,7 +142,7 @@ def _create_run(manifest: RunManifest, config: PeerConfig, *, quiet: bool) -> No
             record_founder(ctx.run)
             atomic_write(run_dir.manifest, manifest.canonical_bytes())
     except BaseException:
-        if is_new:
+        if is_new and not (run_dir.root / JOURNALS).exists():
             shutil.rmtree(run_dir.root, ignore_errors=True)
         run_dir.release()
         raise
@@ -154,7 +156,7 @@ def _is_exposed(config: PeerConfig) -> bool:
 
 
 def _complete_manifest(
-    manifest: RunManifest, run_dir: RunDir, config: PeerConfig
+    manifest: RunManifest, run_dir: RunDir, config: PeerConfig, journals: ScanJournals
 ) -> tuple[RunManifest, nn.Module, Layout, int]:
     """Load the model, index the corpus, and write the assets, the founder's key and the token.
 
@@ -179,7 +181,7 @@ def _complete_manifest(
         layout = layout_for_run(model, manifest)
         allocated = 0 if in_files else sum(each.nbytes for each in model.parameters() if is_held(each))
         check_resources(manifest, layout, "syncer", config, run_dir.root, allocated_bytes=allocated)
-        manifest = prepare_corpus(manifest, store, config.data_dir, log, model if runs_model else None)
+        manifest = prepare_corpus(manifest, store, config.data_dir, log, model if runs_model else None, journals)
     manifest = _store_adaptive_budget(manifest, store.root)
     owner = Identity.load_or_create(run_dir.key)
     manifest = replace(manifest, assets=store.register(), founder=owner.peer_id, nonce=secrets.token_hex(16))

@@ -70,7 +70,8 @@ class AssetStore:
 
     def __init__(self, root: Path) -> None:
         self.root = root
-        self.blobs = AssetBlobs(root / _BLOBS)
+        self.blob_folder = root / _BLOBS
+        self.blobs = AssetBlobs(self.blob_folder)
 
     @classmethod
     def create(cls, root: Path) -> AssetStore:
@@ -86,6 +87,10 @@ class AssetStore:
         ref = blob_ref(data)
         (self.root / _BLOBS / ref.digest).write_bytes(data)
         return ref
+
+    def link(self, path: Path) -> None:
+        """Like `add`, for a file that is named by its digest."""
+        _link(path, self.blob_folder / path.name)
 
     def register(self) -> tuple[Asset, ...]:
         """Add the named files that were written while creating the run as blobs, sync them, and return the assets."""

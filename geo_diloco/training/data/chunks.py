@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any
 
 import numpy as np
 import zstandard
 from blake3 import blake3
+from numpy.typing import NDArray
 
 from geo_diloco.errors import DataError
 from geo_diloco.training.data.sources import Conversation, CorpusRecord
+from geo_diloco.training.data.sources.formats.tokens import RECORD_TOKENS
 
 DECODED_BYTES_MAX = 256 << 20
 """Limit on a chunk, and therefore on one row of a corpus, and on an index."""
@@ -19,6 +22,9 @@ RECORDS_MAX = 1 << 22
 _HEADER = struct.Struct("<B?I")
 """The record's kind, whether it ends a document, and its length in bytes."""
 _TEXT, _TOKENS, _CONVERSATION = range(3)
+_FULL_RECORD = np.dtype([("flags", "<u2"), ("size", "<u4"), ("ids", "<u4", RECORD_TOKENS)])
+"""An encoded record of a token file. Only a file's last one is shorter."""
+_FULL_HEADER = _HEADER.pack(_TOKENS, False, 4 * RECORD_TOKENS)
 _FRAME_START = zstandard.FRAME_HEADER + b"\xa0"
 """Begins a zstd frame of one segment, whose size follows in four bytes (RFC 8878)."""
 _FRAME_BLOCK_BYTES = 1 << 17
@@ -36,6 +42,30 @@ def encode_chunk(records: Iterable[CorpusRecord]) -> bytes:
             kind, body = _TOKENS, content.astype("<u4").tobytes()
         parts += [_HEADER.pack(kind, record.ends, len(body)), body]
     return b"".join(parts)
+
+
+def encode_ids(spans: Sequence[NDArray[Any]]) -> bytes:
+    """Return what `encode_chunk` gives for the records of these spans of token files, without a step for each."""
+    parts: list[bytes | memoryview] = []
+    for ids in spans:
+        records = np.empty(len(ids) // RECORD_TOKENS, _FULL_RECORD)
+        whole = len(records) * RECORD_TOKENS
+        records["flags"] = _TOKENS
+        records["size"] = 4 * RECORD_TOKENS
+        records["ids"] = ids[:whole].reshape(-1, RECORD_TOKENS)
+        parts.append(records.view(np.uint8).data)
+        if whole < len(ids):
+            parts.append(encode_chunk([CorpusRecord(ids[whole:], False)]))
+    return b"".join(parts)
+
+
+def leading_ids(data: bytes) -> tuple[NDArray[Any], bytes]:
+    """Split a chunk into the full records of token files that it begins with, as rows of ids, and the rest."""
+    count = len(data) // _FULL_RECORD.itemsize if data.startswith(_FULL_HEADER) else 0
+    records = np.frombuffer(data, _FULL_RECORD, count)
+    is_other = (records["flags"] != _TOKENS) | (records["size"] != 4 * RECORD_TOKENS)
+    count = int(is_other.argmax()) if is_other.any() else count
+    return records["ids"][:count], data[count * _FULL_RECORD.itemsize :]
 
 
 def decode_chunk(data: bytes) -> Iterator[CorpusRecord]:

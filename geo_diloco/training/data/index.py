@@ -9,8 +9,9 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator
 from dataclasses import replace
-from typing import Annotated, Literal, NamedTuple, Self
+from typing import Annotated, Any, Literal, NamedTuple, Self
 
+from numpy.typing import NDArray
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, model_validator
 
 from geo_diloco.common.observability import compared_sizes
@@ -23,11 +24,13 @@ from geo_diloco.training.data.chunks import (
     decode_chunk,
     decompress,
     encode_chunk,
+    encode_ids,
+    plain_frame,
     record_hash,
 )
 from geo_diloco.training.data.order import CorpusOrder
-from geo_diloco.training.data.repeats import RepeatFinder
 from geo_diloco.training.data.sources import Conversation, Corpus, DataFile, Location, Reader, is_remote
+from geo_diloco.training.data.sources.streams import is_plain
 
 CHUNK_BYTES = 1 << 20
 """Largest planned chunk. A learner holds one at a time."""
@@ -41,6 +44,8 @@ PACKED_SEQUENCES_MIN = 64
 BLOCK_BYTES_MIN = 1024
 BYTES_PER_TOKEN = 4
 PARSED_BYTES_MAX = 4 << 30
+SCANNED_BYTES_MAX = DECODED_BYTES_MAX // 108 * CHUNK_BYTES
+"""The largest source whose index peers accept. A chunk's entry takes less than 108 bytes."""
 NAMED_FILES_MAX = 2000
 HELDOUT = -1
 """Number of the chunk that the held-out loss is measured on."""
@@ -102,6 +107,27 @@ class FileList(_Stored):
     @property
     def is_chat(self) -> bool:
         return any(file.is_chat for file in self.train)
+
+    @property
+    def is_token_shards(self) -> bool:
+        """Whether all are local, uncompressed token files, from which a chunk is cheap to make."""
+        is_shard = (file.format == "tokens" and is_plain(file) for file in (*self.train, *self.heldout))
+        return not is_remote(self.root) and all(is_shard)
+
+    @property
+    def train_bytes(self) -> int:
+        """The uncompressed size of the training data, for messages."""
+        return sum(each.extent * int(each.dtype[-1]) if each.format == "tokens" else each.weight for each in self.train)
+
+    def check_indexable(self) -> None:
+        """Raise DataError if a scan would give an index that is too large for peers to read."""
+        weight = sum(file.weight for file in self.train)
+        if weight > SCANNED_BYTES_MAX:
+            size, limit = compared_sizes(self.train_bytes, self.train_bytes * SCANNED_BYTES_MAX // weight)
+            raise DataError(
+                f"{self.name} has {size}, and the index of one source holds {limit} of such files; divide them among "
+                f"{math.ceil(weight / SCANNED_BYTES_MAX)} or more folders, and give `init` a --data for each"
+            )
 
     @property
     def sizes(self) -> list[tuple[str, int]]:
@@ -172,26 +198,56 @@ class ChunkReader:
     ) -> None:
         self._root, self.heldout_below = files.root, heldout_below
         self._reader = Reader(location)
+        self._is_token_shards = files.is_token_shards
         self.train = CorpusOrder(files.train, block_bytes=block_bytes, seed=seed)
         split = CorpusOrder(files.heldout, block_bytes=block_bytes, seed=seed)
         self.heldout = split if split.size else self.train
 
+    def __getstate__(self) -> dict[str, Any]:
+        """Only a reader of a local corpus at its own root may be pickled. It opens the files anew."""
+        return self.__dict__ | {"_reader": None}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        self.__dict__.update(state, _reader=Reader(Location(state["_root"])))
+
     def read(self, chunk: Chunk, *, heldout: bool = False, vocabulary: int | None = None) -> bytes:
+        order = self.heldout if heldout else self.train
+        if self._is_token_shards:
+            return encode_ids(list(self._read_ids(order, chunk, vocabulary)))
         data = bytearray()
-        for file, record in (self.heldout if heldout else self.train).read(self._reader, chunk.start, chunk.stop):
+        for file, record in order.read(self._reader, chunk.start, chunk.stop):
             ids = record.content
             if isinstance(ids, Conversation):
                 if self.heldout is self.train and heldout != (record_hash(ids) < self.heldout_below):
                     continue
-            elif vocabulary and not isinstance(ids, str) and len(ids) and not 0 <= ids.min() <= ids.max() < vocabulary:
-                raise DataError(
-                    f"{self._root}/{file.name}: has token ids from {ids.min()} to {ids.max()}, but the model knows "
-                    f"{vocabulary}; check data.token_dtype, and that the model's tokenizer wrote this file"
-                )
+            elif not isinstance(ids, str):
+                self._check_ids(file, ids, vocabulary)
             data += encode_chunk([record])
-            if len(data) > DECODED_BYTES_MAX // 2:
-                raise DataError(f"{self._root}/{file.name}: a row exceeds {DECODED_BYTES_MAX >> 21} MiB; split it")
+            self._check_size(file, len(data))
         return bytes(data)
+
+    def _read_ids(self, order: CorpusOrder, chunk: Chunk, vocabulary: int | None) -> Iterator[NDArray[Any]]:
+        size = 0
+        for file, start, stop in order.spans(chunk.start, chunk.stop):
+            size += BYTES_PER_TOKEN * (stop - start)
+            self._check_size(file, size)
+            ids = self._reader.read_ids(file, start, stop)
+            self._check_ids(file, ids, vocabulary)
+            yield ids
+
+    def _check_ids(self, file: DataFile, ids: NDArray[Any], vocabulary: int | None) -> None:
+        if not vocabulary or not len(ids):
+            return
+        has_negative = ids.dtype.kind != "u" and ids.min() < 0
+        if has_negative or int(ids.max()) >= vocabulary:
+            raise DataError(
+                f"{self._root}/{file.name}: has token ids from {ids.min()} to {ids.max()}, but the model knows "
+                f"{vocabulary}; check data.token_dtype, and that the model's tokenizer wrote this file"
+            )
+
+    def _check_size(self, file: DataFile, chunk_bytes: int) -> None:
+        if chunk_bytes > DECODED_BYTES_MAX // 2:
+            raise DataError(f"{self._root}/{file.name}: a row exceeds {DECODED_BYTES_MAX >> 21} MiB; split it")
 
     def close(self) -> None:
         self._reader.close()
@@ -236,27 +292,23 @@ class IndexBuilder:
             self._chunk_bytes = max(self._chunk_bytes, min(16 * unit, self.corpus_bytes // self._num_shares))
         self._block_bytes = CHUNK_BYTES if is_remote(files.root) else local_block
         self.reader = ChunkReader(files, Location(files.root), block_bytes=self._block_bytes, seed=spec.seed)
-        self.repeats: RepeatFinder | None = None
-        """What `build` has found, if it was asked to."""
+        self.heldout_data = b""
+        """The held-out chunk that `build` has chosen."""
+        self.unmeasured: list[Chunk] = []
+        """The held-out ranges after that chunk."""
 
-    def build(
-        self,
-        heldout_sequences: int,
-        *,
-        scan: bool,
-        finds_repeats: bool = False,
-        progress: Callable[[int], None] = lambda done: None,
-    ) -> CorpusIndex:
-        """Raises DataError if the corpus is unreadable or too small. `progress` gets the bytes read so far."""
+    def build(self, heldout_sequences: int, *, scan: bool) -> CorpusIndex:
+        """Raises DataError if the corpus is unreadable or too small."""
         order = self.reader.train
         if not heldout_sequences:
             held = _HeldOutRange(0, b"")
         elif self._files.is_chat and self.reader.heldout is order:
             held = self._hold_out_by_hash(heldout_sequences)
         else:
-            held = self._hold_out(heldout_sequences, scan=scan)
-        if finds_repeats:
-            self.repeats = RepeatFinder(decode_chunk(held.data))
+            held = self._hold_out(heldout_sequences)
+        self.heldout_data = held.data
+        starts = range(held.stop, held.reserved, CHUNK_BYTES)
+        self.unmeasured = [Chunk(start, min(start + CHUNK_BYTES, held.reserved)) for start in starts]
         train = Chunk(held.reserved if self.reader.heldout is order else 0, order.size)
         random_access = self._publish is not None or order.size <= 2 * self._block_bytes * order.num_blocks
         # Every share that begins inside a compressed file or a row group reads it from its start, so use few.
@@ -271,9 +323,17 @@ class IndexBuilder:
             random_access=random_access,
             heldout_below=self.reader.heldout_below,
         )
-        chunks = list(self._scan(index, progress)) if scan else []
-        if train.start == train.stop or (scan and not chunks):
+        if train.start == train.stop:
             raise too_small(self._files.name, self._spec)
+        return self.with_chunks(index, list(self._scan(index))) if scan else self._completed(index, [])
+
+    def with_chunks(self, index: CorpusIndex, chunks: list[Chunk]) -> CorpusIndex:
+        """Add the result of a scan to an index. Raises DataError if it is empty."""
+        if not chunks:
+            raise too_small(self._files.name, self._spec)
+        return self._completed(index, chunks)
+
+    def _completed(self, index: CorpusIndex, chunks: list[Chunk]) -> CorpusIndex:
         count = len(chunks) or index.num_chunks
         shares = index.num_shares if self._files.is_chat else min(index.num_shares, count)
         return index.model_copy(update={"chunks": chunks, "num_chunks": count, "num_shares": shares})
@@ -292,7 +352,7 @@ class IndexBuilder:
         order.num_empty = 0
         return _HeldOutRange(stop, data)
 
-    def _hold_out(self, sequences: int, *, scan: bool) -> _HeldOutRange:
+    def _hold_out(self, sequences: int) -> _HeldOutRange:
         order, unit = self.reader.heldout, sequence_bytes(self._spec)
         reserved = math.ceil(order.size * self._spec.heldout_share) if order is self.reader.train else order.size
         stop = min(reserved, 4 * sequences * self._unit, 64 * CHUNK_BYTES)
@@ -302,25 +362,21 @@ class IndexBuilder:
             if len(data) >= 2 * unit or stop >= order.size:
                 break
             stop = min(order.size, stop + max(unit, stop // 4))
-        for start in range(stop, reserved if scan else 0, CHUNK_BYTES):  # only to report errors and empty rows
-            self.reader.read(
-                Chunk(start, min(start + CHUNK_BYTES, reserved)), heldout=True, vocabulary=self._vocabulary
-            )
         return _HeldOutRange(stop, data, max(reserved, stop))
 
-    def _scan(self, index: CorpusIndex, progress: Callable[[int], None]) -> Iterator[Chunk]:
+    def _scan(self, index: CorpusIndex) -> Iterator[Chunk]:
         """Read every planned chunk, and drop those that long or empty rows leave empty."""
+        for chunk in self.unmeasured:  # only to report errors
+            self.reader.read(chunk, heldout=True, vocabulary=self._vocabulary)
         for number in range(index.num_chunks):
             chunk = index.chunk(number)
             if data := self.reader.read(chunk, vocabulary=self._vocabulary):
-                if self.repeats is not None:
-                    self.repeats.compare(decode_chunk(data))
                 yield self._finish(chunk.start, chunk.stop, data)
-            progress(chunk.stop)
 
     def _finish(self, start: int, stop: int, data: bytes) -> Chunk:
-        digest, size = (content_digest(data), len(data)) if self._publish is None else self._publish(compress(data))
-        return Chunk(start, stop, digest, size)
+        if self._publish is None:
+            return Chunk(start, stop, content_digest(data), len(data))
+        return Chunk(start, stop, *self._publish(plain_frame(data) if self._files.is_token_shards else compress(data)))
 
 
 def open_reader(files: FileList, location: Location, index: CorpusIndex, spec: DataSpec) -> ChunkReader:

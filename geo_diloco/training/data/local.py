@@ -20,6 +20,7 @@ from geo_diloco.training.data.tokenizer import Encoder
 SCAN_BYTES_MAX = 32 << 20
 """A learner checks its own data completely up to this size; a larger corpus as it streams."""
 _READ_BYTES = 1 << 20
+_DIGEST_THREADS = min(8, os.cpu_count() or 1)
 
 
 def split_pattern(source: str) -> tuple[Path, Path]:
@@ -48,15 +49,21 @@ def source_name(source: str) -> str:
     return split_pattern(source.partition("?")[0] if "://" in source else source)[0].name or source
 
 
-def files_digest(files: FileList, root: Path) -> str:
+def files_digest(
+    files: FileList, root: Path, progress: Callable[[int], None] = lambda done: None, *, threads: int = _DIGEST_THREADS
+) -> str:
     """Return one digest of all stored bytes of the files below `root`, without parsing them. Raises OSError."""
-    digest = blake3()
+    digest = blake3(max_threads=threads)
+    buffer = memoryview(bytearray(threads * _READ_BYTES))
+    done = 0
     for name, size in dict.fromkeys(files.sizes):  # the members of an archive share its name
         left = size
         with (root / name).open("rb") as file:
-            while left and (data := file.read(min(left, _READ_BYTES))):
-                digest.update(data)
-                left -= len(data)
+            while left and (count := file.readinto(buffer[:left])):
+                digest.update(buffer[:count])
+                left -= count
+                done += count
+                progress(done)
             if left or file.read(1):  # files in /proc are longer than their size
                 raise OSError(f"{name} does not have {size:,} bytes")
     return digest.hexdigest()

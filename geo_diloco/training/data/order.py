@@ -41,7 +41,7 @@ class CorpusOrder:
 
     def read(self, reader: Reader, start: int, stop: int) -> Iterator[tuple[DataFile, CorpusRecord]]:
         """Yield the records between two offsets. Adjacent pieces of one document are joined."""
-        for file, first, last in self._spans(start, stop):
+        for file, first, last in self.spans(start, stop):
             pieces: list[str] = []
             joined = 0
             for record in reader.read(file, first, last):
@@ -65,7 +65,8 @@ class CorpusOrder:
         block = int(np.searchsorted(self._ends, offset, side="right"))
         return int(self._ends[block - 1]) if block else 0
 
-    def _spans(self, start: int, stop: int) -> Iterator[tuple[DataFile, int, int]]:
+    def spans(self, start: int, stop: int) -> Iterator[tuple[DataFile, int, int]]:
+        """Yield the files between two offsets, each with a range of positions."""
         for i in range(int(np.searchsorted(self._ends, start, side="right")), self.num_blocks):
             file, position, extent, weight = self._blocks[i].tolist()
             offset = int(self._ends[i]) - weight

@@ -5,9 +5,12 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from typing import Any
+
+from numpy.typing import NDArray
 
 from geo_diloco.training.data.sources.files import CorpusRecord, DataFile
-from geo_diloco.training.data.sources.formats import Scan, handler
+from geo_diloco.training.data.sources.formats import Scan, handler, tokens
 from geo_diloco.training.data.sources.location import Location
 from geo_diloco.training.data.sources.streams import Opener
 
@@ -55,6 +58,12 @@ class Reader:
         except (Exception, KeyboardInterrupt):
             self.close()  # a scan that has raised would look finished to the next read
             raise
+
+    def read_ids(self, file: DataFile, start: int, stop: int) -> NDArray[Any]:
+        """Like `read` for an uncompressed token file, with the records joined."""
+        self._end_pass()
+        with self._opener.reporting(file):
+            return tokens.read_ids(self._opener, file, start, stop)
 
     def _seek(self, file: DataFile, start: int) -> _Pass:
         if self._pass is None or not self._pass.leads_to(file, start):

@@ -10,13 +10,14 @@ from functools import partial
 from typing import Any
 
 import numpy as np
+from numpy.typing import NDArray
 
 from geo_diloco.training.data.sources.context import Context
 from geo_diloco.training.data.sources.files import CorpusRecord, DataFile
 from geo_diloco.training.data.sources.formats import Scan
 from geo_diloco.training.data.sources.streams import FormatError, Opener
 
-_RECORD_TOKENS = 256
+RECORD_TOKENS = 256
 _ID_LIMIT = 1 << 20
 """An upper bound on token ids, larger than any vocabulary in use."""
 _LLMC_DTYPES = {struct.pack("<2i", 20240520, 1): "<u2", struct.pack("<2i", 20240801, 7): "<u4"}
@@ -33,16 +34,29 @@ def scan(opener: Opener, file: DataFile, start: int) -> Scan:
     dtype = np.dtype(file.dtype)
 
     def parse(at: int, data: bytes) -> CorpusRecord:
-        ids = np.frombuffer(data, dtype)
-        if (dtype.kind == "i" or dtype.itemsize > 2) and not 0 <= int(ids.min()) <= int(ids.max()) < 1 << 31:
-            raise FormatError(f"a negative or oversized id follows token {at}; use a file of input ids, not of labels")
-        return CorpusRecord(ids.astype(np.uint32), False)
+        return CorpusRecord(_checked_ids(data, dtype, at).astype(np.uint32), False)
 
-    position = -(-start // _RECORD_TOKENS) * _RECORD_TOKENS
+    position = -(-start // RECORD_TOKENS) * RECORD_TOKENS
     with opener.open(file, file.offset + position * dtype.itemsize) as stream:
-        while data := stream.read(_RECORD_TOKENS * dtype.itemsize):
+        while data := stream.read(RECORD_TOKENS * dtype.itemsize):
             yield position, partial(parse, position, data)
-            position += _RECORD_TOKENS
+            position += RECORD_TOKENS
+
+
+def read_ids(opener: Opener, file: DataFile, start: int, stop: int) -> NDArray[Any]:
+    """Return the ids of all records that `scan` gives in [start, stop), with one read."""
+    dtype = np.dtype(file.dtype)
+    first, last = (-(-position // RECORD_TOKENS) * RECORD_TOKENS for position in (start, stop))
+    data = opener.head(file, (last - first) * dtype.itemsize, file.offset + first * dtype.itemsize)
+    return _checked_ids(data, dtype, first)
+
+
+def _checked_ids(data: bytes, dtype: np.dtype[Any], at: int) -> NDArray[Any]:
+    ids = np.frombuffer(data, dtype)
+    may_be_invalid = len(ids) and (dtype.kind == "i" or dtype.itemsize > 2)
+    if may_be_invalid and not 0 <= int(ids.min()) <= int(ids.max()) < 1 << 31:
+        raise FormatError(f"a negative or oversized id follows token {at}; use a file of input ids, not of labels")
+    return ids
 
 
 def probe(context: Context, file: DataFile) -> DataFile:

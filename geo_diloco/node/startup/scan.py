@@ -1,0 +1,171 @@
+"""Read, check and digest the chunks of a corpus, in this process or in workers, which run this module."""
+
+from __future__ import annotations
+
+import os
+import pickle
+import queue
+import subprocess
+import sys
+import threading
+from collections import deque
+from collections.abc import Generator, Iterator, Sequence
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import IO, NamedTuple
+
+from geo_diloco.runtime.storage.pieces import blob_ref
+from geo_diloco.system.processes import start_detached
+from geo_diloco.training.data.chunks import compress, content_digest, plain_frame
+from geo_diloco.training.data.index import CHUNK_BYTES, Chunk, ChunkReader
+from geo_diloco.training.data.repeats import RepeatFinder, Repeats
+
+BATCH_CHUNKS = 16
+
+
+class ScanTask(NamedTuple):
+    start: int
+    stop: int
+    is_heldout: bool
+    """Held-out ranges are read only to report errors and empty rows."""
+
+
+class Scanned(NamedTuple):
+    task: ScanTask
+    chunk: Chunk | None
+    """None if the range is held out, or if long or empty rows leave it empty."""
+    empty_rows: int
+    repeats: Repeats
+
+
+@dataclass(frozen=True)
+class ChunkScanner:
+    reader: ChunkReader
+    repeats: RepeatFinder
+    vocabulary: int | None
+    is_served: bool
+    blobs: Path | None
+    """The folder for the chunks, unless they are not served, or are served from the corpus's files."""
+
+    def scan(self, task: ScanTask) -> Scanned:
+        """Raises DataError or OSError."""
+        order = self.reader.heldout if task.is_heldout else self.reader.train
+        order.num_empty = 0
+        data = self.reader.read(Chunk(task.start, task.stop), heldout=task.is_heldout, vocabulary=self.vocabulary)
+        if task.is_heldout or not data:
+            return Scanned(task, None, order.num_empty, Repeats((), ()))
+        return Scanned(
+            task, Chunk(task.start, task.stop, *self._digest(data)), order.num_empty, self.repeats.find(data)
+        )
+
+    def _digest(self, data: bytes) -> tuple[str, int]:
+        if not self.is_served:
+            return content_digest(data), len(data)
+        blob = plain_frame(data) if self.blobs is None else compress(data)
+        ref = blob_ref(blob)
+        if self.blobs is not None:
+            (self.blobs / ref.digest).write_bytes(blob)
+        return ref.digest, ref.size
+
+
+def scan_all(scanner: ChunkScanner, tasks: Sequence[ScanTask], processes: int) -> Generator[Scanned, None, None]:
+    """Yield each task's result, in any order. Closing the generator ends the workers.
+
+    This process repeats what a worker leaves undone. So it raises the error of a bad row, and survives a killed worker.
+    """
+    batches = deque(_batches(scanner.reader, tasks))
+    working = min(processes, len(batches))
+    if working > 1:
+        results: queue.SimpleQueue[Scanned | deque[ScanTask]] = queue.SimpleQueue()
+        with ExitStack() as stack:
+            for _ in range(working):
+                stack.callback(_Worker(scanner, batches, results).close)
+            while working:
+                with suppress(queue.Empty):
+                    result = results.get(timeout=1.0)  # on Windows, Ctrl-C does not end an endless wait
+                    if isinstance(result, Scanned):
+                        yield result
+                    else:
+                        working -= 1
+                        yield from map(scanner.scan, result)
+    for batch in batches:
+        yield from map(scanner.scan, batch)
+
+
+def _batches(reader: ChunkReader, tasks: Sequence[ScanTask]) -> Iterator[deque[ScanTask]]:
+    """Cut near the starts of blocks, because a compressed file or a row group is read from its beginning."""
+    batch: deque[ScanTask] = deque()
+    for task in tasks:
+        if len(batch) >= BATCH_CHUNKS:
+            order = reader.heldout if task.is_heldout else reader.train
+            if task.start - order.block_start(task.start) <= max(CHUNK_BYTES, task.stop - task.start):
+                yield batch
+                batch = deque()
+        batch.append(task)
+    yield batch
+
+
+class _Worker:
+    """A process, and the thread that gives it batches. Its last result is the tasks that it took and left undone.
+
+    `multiprocessing` would import the user's script again in each worker, and PyTorch with it.
+    """
+
+    def __init__(
+        self,
+        scanner: ChunkScanner,
+        batches: deque[deque[ScanTask]],
+        results: queue.SimpleQueue[Scanned | deque[ScanTask]],
+    ) -> None:
+        self._batches = batches
+        self._results = results
+        self._process = start_detached(
+            [sys.executable, "-P", "-c", f"import {__name__} as scan; scan.work()"],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.DEVNULL,
+            env=os.environ | {"PYTHONPATH": os.pathsep.join(map(str, sys.path)), "OMP_NUM_THREADS": "1"},
+        )
+        self._thread = threading.Thread(target=self._feed, args=(pickle.dumps(scanner),), daemon=True)
+        self._thread.start()
+
+    def close(self) -> None:
+        self._process.kill()
+        self._process.wait()
+        self._thread.join()
+
+    def _feed(self, scanner: bytes) -> None:
+        assert self._process.stdin is not None
+        assert self._process.stdout is not None
+        batch: deque[ScanTask] = deque()
+        try:
+            with suppress(OSError, EOFError, pickle.UnpicklingError), self._process.stdin, self._process.stdout:
+                self._process.stdin.write(scanner)
+                while batch := self._take():
+                    _send(batch, self._process.stdin)
+                    while batch:
+                        self._results.put(pickle.load(self._process.stdout))
+                        batch.popleft()
+        finally:
+            self._results.put(batch)
+
+    def _take(self) -> deque[ScanTask]:
+        try:
+            return self._batches.popleft()
+        except IndexError:
+            return deque()
+
+
+def _send(message: object, pipe: IO[bytes]) -> None:
+    pickle.dump(message, pipe)
+    pipe.flush()
+
+
+def work() -> None:
+    """Scan batches until a pipe closes. A worker whose parent has died therefore ends with its current chunk."""
+    scanner = pickle.load(sys.stdin.buffer)
+    with suppress(EOFError):
+        while True:
+            for task in pickle.load(sys.stdin.buffer):
+                _send(scanner.scan(task), sys.stdout.buffer)
