@@ -12,6 +12,7 @@ from torch import Tensor
 from geo_diloco.config import PeerConfig
 from geo_diloco.errors import UserError
 from geo_diloco.node.api.session import PeerSession
+from geo_diloco.node.control.limits import UsageLimits
 from geo_diloco.node.handlers.learner import LearnerHandler
 from geo_diloco.node.loader.ahead import read_ahead
 from geo_diloco.node.loader.batches import LeasedBatches, SequenceSource
@@ -149,7 +150,8 @@ class PeerReader:
     def _sequences(self, size: int | None) -> Tensor:
         if self._manifest.data.leased_shares:
             if self._leased is None:
-                self._leased = self._lease(read_ahead(self._open_source(), self._config))
+                has_room = UsageLimits(self._config, self._session.run_dir).has_room
+                self._leased = self._lease(read_ahead(self._open_source(), self._config, self._session.log, has_room))
             return self._leased.next_batch(self._session.check, size)
         allotment = None if self._handler is None else self._handler.allotment
         assert allotment is not None

@@ -10,16 +10,18 @@ import itertools
 import threading
 import time
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
+from geo_diloco.common.observability import EventLog
 from geo_diloco.config import PeerConfig
 from geo_diloco.errors import DataError
 from geo_diloco.node.resources.estimates import available_memory
+from geo_diloco.runtime.cgroups import num_processors
 from geo_diloco.training.data.mixture import Mixture
 from geo_diloco.training.data.streaming import (
     CURSOR_STRIDE,
@@ -43,13 +45,22 @@ FETCHES_MAX = 8
 CLOSE_S = 1.0
 
 
-def read_ahead(source: DataSource, config: PeerConfig) -> DataSource | ReadAhead:
-    """Put a buffer within this machine's limits in front of a source, unless all of that is in memory."""
+def read_ahead(
+    source: DataSource, config: PeerConfig, log: EventLog, has_room: Callable[[int], bool]
+) -> DataSource | ReadAhead:
+    """Give a source a buffer and workers within this machine's limits, unless all of it is in memory.
+
+    `has_room` says whether this peer may take so many more bytes of memory.
+    """
     if not isinstance(source, ChunkSource | Mixture):
         return source
     free = available_memory()
     allowed = min(free, config.max_memory or free)
-    return ReadAhead(source, min(BYTES_MAX, int(MEMORY_SHARE * allowed)))
+    limit_bytes = min(BYTES_MAX, int(MEMORY_SHARE * allowed))
+    cores = min(num_processors(), config.threads or num_processors())
+    warn = functools.partial(log.note, "tokenizer", level="warning")
+    source.encoder.use_workers(cores, lambda num_bytes: has_room(num_bytes + limit_bytes), warn)
+    return ReadAhead(source, limit_bytes)
 
 
 class Position(NamedTuple):
@@ -189,7 +200,7 @@ class ReadAhead:
         fetching = [job.source for job in self._running if job.stage == "fetching"]
         fetched = [job for job in self._jobs.values() if job.stage == "fetched"]
         num_encoding = len(self._running) - len(fetching)
-        if fetched and num_encoding < fetched[0].source.encoder.concurrency:
+        if fetched and num_encoding < self._source.encoder.concurrency:
             return fetched[0]
         is_full = sum(job.num_bytes for job in self._jobs.values()) >= self._limit_bytes
         may_fetch_ahead = not is_full and len(fetching) < FETCHES_MAX and len(fetched) < FETCHES_MAX

@@ -71,6 +71,7 @@ class ChatEncoder(Encoder):
         self._renderer = Renderer(templates, tokenizer.special_tokens_map, spec.chat.revision)
 
     def close(self) -> None:
+        super().close()
         self._renderer.close()
 
     @property
@@ -116,10 +117,7 @@ class ChatEncoder(Encoder):
                     results.append(result)
             limit = TOKEN_CHARACTERS_MAX * (length + 1)
             texts = [each["text"][:limit].encode("utf-8", "replace").decode() for each in results]
-            options = {"add_special_tokens": False, "return_attention_mask": False, "verbose": False}
-            for result, encoding in zip(
-                results, self._tokenizer(texts, **options).encodings if texts else (), strict=True
-            ):
+            for result, encoding in zip(results, self._tokenise(texts, offsets=True), strict=True):
                 yield self._labelled(encoding, result["spans"])
 
     def _labelled(self, encoding: Any, spans: list[list[int]]) -> Example:

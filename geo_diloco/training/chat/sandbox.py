@@ -7,6 +7,7 @@ looping or allocating without end.
 from __future__ import annotations
 
 import json
+import threading
 import weakref
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -23,7 +24,7 @@ _REMEDY = "the run's owner can choose another with data.chat.template"
 
 
 class Renderer:
-    """A rendering process, which ends with this object. Not thread-safe. Methods raise DataError."""
+    """A rendering process, which ends with this object. Threads take turns. Methods raise DataError."""
 
     def __init__(self, templates: Mapping[str, str], variables: Mapping[str, str], revision: int = 0) -> None:
         """`templates` has the key "default", and may have "tool_use". `variables` are the special tokens."""
@@ -31,6 +32,7 @@ class Renderer:
             self._process = LimitedProcess(worker.__file__, memory_bytes=MEMORY_BYTES, task_s=SECONDS)
         except WorkerEnded as ended:
             raise _failure(ended) from None
+        self._lock = threading.Lock()
         self.close = weakref.finalize(self, self._process.close)
         reply = self._ask({"templates": templates, "variables": variables, "revision": revision})
         if "error" in reply:
@@ -46,7 +48,8 @@ class Renderer:
 
     def _ask(self, request: object) -> Any:
         try:
-            return json.loads(self._process.ask(json.dumps(request).encode()))
+            with self._lock:
+                return json.loads(self._process.ask(json.dumps(request).encode()))
         except WorkerEnded as ended:
             self.close()
             raise _failure(ended) from None

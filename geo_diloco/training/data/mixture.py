@@ -47,6 +47,8 @@ class Mixture:
         """`sizes`: the estimated number of sequences in each source. All peers must use the same."""
         self.sources, self._seed = sources, spec.seed
         self._lead = sources[leading(spec)]
+        self.encoder = self._lead.encoder
+        """The encoder that the sources share."""
         per_part = Fraction(epoch_size(spec, sizes), self._lead.num_parts)
         self._others = [
             (source, Fraction(weight) * per_part * source.num_chunks / max(size, 1))

@@ -13,6 +13,7 @@ from numpy.typing import NDArray
 from geo_diloco.errors import DataError
 from geo_diloco.manifest import DataSpec
 from geo_diloco.training.data.sources import Conversation, CorpusRecord
+from geo_diloco.training.data.tokenizer_pool import Encoding, TokenizerPool, tokenise
 from geo_diloco.training.models.tokenizer_files import load_tokenizer, open_tokenizer
 
 BATCH_CHARACTERS = 1 << 16
@@ -21,7 +22,7 @@ _WORD_GAP = re.compile(r"(?<=\S) (?=\S)")
 
 
 class Encoder:
-    """Ends each document with the end-of-text token, or with a newline if tokens are bytes. Not thread-safe."""
+    """Ends each document with the end-of-text token, or with a newline if tokens are bytes."""
 
     def __init__(self, tokenizer: Any = None, *, vocabulary: int | None = None, bos: bool = False) -> None:
         """`tokenizer`: a Hugging Face tokenizer, or None for bytes. `vocabulary`: the model's size, if known.
@@ -32,6 +33,7 @@ class Encoder:
         """Called after the first batch, and then each time the total has doubled, from a million tokens on."""
         self._total = self._report_at = 0
         self._tokenizer = tokenizer
+        self._pool: TokenizerPool | None = None
         self._vocabulary = vocabulary
         end = ord("\n") if tokenizer is None else tokenizer.eos_token_id
         self._end = [] if end is None else [end]
@@ -41,10 +43,16 @@ class Encoder:
     @property
     def concurrency(self) -> int:
         """How many threads may call `encode` at once."""
-        return 1
+        return 1 if self._pool is None else 1 + self._pool.size
+
+    def use_workers(self, cores: int, has_room: Callable[[int], bool], warn: Callable[[str], None]) -> None:
+        """Tokenise in a `TokenizerPool` from now on."""
+        if self._tokenizer is not None and self._pool is None:
+            self._pool = TokenizerPool(self._tokenizer, cores, has_room, warn)
 
     def close(self) -> None:
-        """Release resources. Only subclasses have any."""
+        if self._pool is not None:
+            self._pool.close()
 
     def encode(self, records: Iterable[CorpusRecord], *, narrow: bool = False) -> NDArray[Any]:
         """Return uint32 tokens or, with `narrow`, the smallest type that holds the tokenizer's."""
@@ -109,7 +117,14 @@ class Encoder:
         if self._tokenizer is None or not texts:
             return [np.frombuffer(text.encode("utf-8", "surrogateescape"), np.uint8) for text in texts]
         texts = [text.encode("utf-8", "surrogateescape").decode("utf-8", "replace") for text in texts]
-        return self._tokenizer(texts, add_special_tokens=False, return_attention_mask=False, verbose=False)["input_ids"]
+        return [each.ids for each in self._tokenise(texts)]
+
+    def _tokenise(self, texts: list[str], *, offsets: bool = False) -> list[Encoding]:
+        if not texts:
+            return []
+        if self._pool is None:
+            return tokenise(self._tokenizer, texts, offsets=offsets)
+        return self._pool.tokenise(texts, offsets=offsets)
 
 
 def load_encoder(spec: DataSpec, assets: Path | None = None, vocabulary: int | None = None) -> Encoder:

@@ -6,17 +6,20 @@ from itertools import islice
 
 import pytest
 
+from geo_diloco.common.observability import EventLog
 from geo_diloco.config import PeerConfig
 from geo_diloco.errors import DataError
 from geo_diloco.manifest import DataSpec, SourceSpec
 from geo_diloco.node.loader import ahead
 from geo_diloco.node.loader.ahead import Position, ReadAhead
+from geo_diloco.training.data import tokenizer_pool
 from geo_diloco.training.data.chunks import encode_chunk
 from geo_diloco.training.data.index import Chunk, CorpusIndex
 from geo_diloco.training.data.mixture import Mixture
 from geo_diloco.training.data.sources import CorpusRecord
 from geo_diloco.training.data.streaming import CURSOR_STRIDE, ChunkSource
 from geo_diloco.training.data.tokenizer import Encoder
+from tests.support.chats import chat_tokenizer
 from tests.support.waiting import wait_until
 
 ROWS = 4
@@ -116,10 +119,20 @@ def test_max_memory_bounds_the_buffer(monkeypatch):
     monkeypatch.setattr(ahead, "MEMORY_SHARE", 10 * CHUNK_BYTES / 2**28)
     config = PeerConfig().model_copy(update={"max_memory": 2**28})
     reads = []
-    with closing(ahead.read_ahead(chunks(reads.append), config)) as buffer:
+    with closing(ahead.read_ahead(chunks(reads.append), config, EventLog(), lambda _: True)) as buffer:
         begin(buffer, 30)
         settle(buffer)
     assert 10 <= len(reads) - 29 <= 10 + 2 * ahead.FETCHES_MAX
+
+
+@pytest.mark.parametrize(("threads", "workers"), [(0, 4), (1, 1), (64, 4)])
+def test_threads_and_cores_limit_the_workers(monkeypatch, threads, workers):
+    monkeypatch.setattr(ahead, "num_processors", lambda: 4)
+    monkeypatch.setattr(tokenizer_pool, "START_CHARACTERS", 0)
+    source = chunks()
+    source.encoder = Encoder(chat_tokenizer())
+    with closing(ahead.read_ahead(source, PeerConfig(threads=threads), EventLog(), lambda _: True)):
+        assert source.encoder._pool.size == workers
 
 
 def test_an_error_is_raised_only_when_training_reaches_its_chunk():
