@@ -148,7 +148,8 @@ class ChunkSource:
         if chunk.number == HELDOUT and self.left_out:
             records = (each for each in records if record_key(each) not in self.left_out)
         tokens = self.encoder.encode(records)
-        if self._cache is not None:
+        is_on_disk = self._mutable and all(isinstance(each.content, np.ndarray) for each in decode_chunk(chunk.data))
+        if self._cache is not None and not is_on_disk:
             self._cache.put(chunk.cache_key, tokens)
         return tokens
 

@@ -4,6 +4,7 @@ import threading
 from contextlib import closing
 from itertools import islice
 
+import numpy as np
 import pytest
 
 from geo_diloco.common.observability import EventLog
@@ -13,6 +14,7 @@ from geo_diloco.manifest import DataSpec, SourceSpec
 from geo_diloco.node.loader import ahead
 from geo_diloco.node.loader.ahead import Position, ReadAhead
 from geo_diloco.training.data import tokenizer_pool
+from geo_diloco.training.data.cache import TokenCache
 from geo_diloco.training.data.chunks import encode_chunk
 from geo_diloco.training.data.index import Chunk, CorpusIndex
 from geo_diloco.training.data.mixture import Mixture
@@ -133,6 +135,17 @@ def test_threads_and_cores_limit_the_workers(monkeypatch, threads, workers):
     source.encoder = Encoder(chat_tokenizer())
     with closing(ahead.read_ahead(source, PeerConfig(threads=threads), EventLog(), lambda _: True)):
         assert source.encoder._pool.size == workers
+
+
+@pytest.mark.parametrize(
+    ("content", "is_local", "cached"), [("ab", True, 1), (np.ones(2), True, 0), (np.ones(2), False, 1)]
+)
+def test_local_token_files_are_not_copied_to_the_cache(tmp_path, content, is_local, cached):
+    data = encode_chunk([CorpusRecord(content, False)])
+    cache = TokenCache(tmp_path / "cache", 1000)
+    source = ChunkSource(DataSpec(), chunks()._index, lambda _: data, Encoder(), cache=cache, mutable=is_local)
+    assert len(source.tokens(0)) == 2
+    assert len(list(tmp_path.glob("cache/*"))) == cached
 
 
 def test_an_error_is_raised_only_when_training_reaches_its_chunk():
