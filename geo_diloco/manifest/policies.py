@@ -115,6 +115,8 @@ class Policies:
 
     rests_learners: bool = _since(10)
     """Measurements and audits by learners are spaced by the pauses that those report."""
+    leases_minutes: bool = _since(10)
+    """On a large corpus, a learner requests five minutes of data, which its loader reads ahead."""
 
 
 _FIRST_REVISIONS: dict[str, int] = {each.name: each.metadata["since"] for each in fields(Policies)}

@@ -11,6 +11,9 @@ from geo_diloco.protocol.shares.table import END, HELD_MAX
 RESERVE_MS = 60_000
 RESERVE_ELECTIONS = 4
 """A learner requests enough data for this many periods of the syncer's lease, and at least for `RESERVE_MS`."""
+LARGE_RESERVE_MS = 300_000
+LARGE_SHARES = 8 * HELD_MAX
+"""A run with this many shares has the large reserve. In a smaller one, that could keep much of an epoch from others."""
 EXTRAPOLATION_MAX = 8
 """The most by which a learner extrapolates from the data read so far when it requests more.
 
@@ -22,7 +25,9 @@ class ShareHolder:
     """The shares of one learner. It asks for none until its data loader first calls `read`."""
 
     def __init__(self, rules: RunRules) -> None:
-        self._reserve_ms = max(RESERVE_MS, round(RESERVE_ELECTIONS * rules.election.lease_seconds * 1000))
+        is_large = rules.policies.leases_minutes and rules.leased_shares >= LARGE_SHARES
+        least_ms = LARGE_RESERVE_MS if is_large else RESERVE_MS
+        self._reserve_ms = max(least_ms, round(RESERVE_ELECTIONS * rules.election.lease_seconds * 1000))
         self._cursors: dict[int, int] = {}
         """The cursor of each held share. A finished share stays until a grant omits it, since a new syncer may not know
         of its end.

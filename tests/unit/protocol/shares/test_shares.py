@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 
+import pytest
+
 from geo_diloco.manifest import MonoMs, PeerId, RunRules, Seq
 from geo_diloco.protocol.messages import Allotment, Lease, ShareCursor, ShareGrant, ShareReport
 from geo_diloco.protocol.shares.holder import ShareHolder
@@ -97,6 +99,15 @@ def test_a_thousand_learners_get_distinct_shares_from_a_small_table() -> None:
         seen += [number for shares in held.values() for number in shares]
         assert len(term.table.cursors) == 2000 and term.entry_bytes < 200_000
     assert sorted(seen) == list(range(20_000))
+
+
+@pytest.mark.parametrize(("shares", "revision", "seconds"), [(4096, 10, 300), (256, 10, 60), (4096, 9, 60)])
+def test_a_learner_requests_minutes_of_a_large_corpus(shares: int, revision: int, seconds: int) -> None:
+    holder = ShareHolder(RunRules(leased_shares=shares, revision=revision))
+    holder.granted(ShareGrant(seq=Seq(1), shares=tuple(ShareCursor(number, 0) for number in range(100))))
+    for number in range(100):
+        holder.read((ShareCursor(number, END),), MonoMs(10_000 * number))
+    assert holder.take_report().wanted == 3 + seconds // 10
 
 
 def test_restored_shares_are_not_readable_until_granted() -> None:
