@@ -9,6 +9,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, TypeVar
 
+import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor, nn
@@ -40,6 +41,11 @@ from geo_diloco.training.state.local import Optimizers
 T = TypeVar("T")
 FOLDER_WAIT_S = 120.0
 """How long a killed rank's standby or data workers may take to release the run folder."""
+
+
+def _narrowed(batch: NDArray[Any]) -> NDArray[Any]:
+    """Return the batch in the smallest type that holds it, since every rank waits while it is sent."""
+    return batch if batch.min() < 0 else batch.astype(np.min_scalar_type(batch.max()))
 
 
 class DistributedPeer(Peer):
@@ -163,10 +169,10 @@ class DistributedPeer(Peer):
 
         def read(_: object) -> NDArray[Any] | None:
             parts = list(islice(batches, self._batches_per_step))
-            return torch.cat(parts).numpy() if len(parts) == self._batches_per_step else None
+            return _narrowed(torch.cat(parts).numpy()) if len(parts) == self._batches_per_step else None
 
         while (batch := self._call("peer.data", read)) is not None:
-            whole = torch.from_numpy(batch)
+            whole = torch.from_numpy(batch.astype(np.int64))
             spec = self.manifest.data
             own = whole.tensor_split(self.world_size)[self.rank]
             if spec.chat is not None:
