@@ -107,9 +107,12 @@ def refuse_addresses(flags: dict[str, object]) -> None:
 
 def _checked_manifest(source: Path) -> RunManifest:
     from geo_diloco.config import load_manifest
-    from geo_diloco.groups.consent import check_suits_group
+    from geo_diloco.groups.consent import check_suits_group, needs_copy
     from geo_diloco.node.folder.rundir import RunDir, read_manifest
 
     manifest = read_manifest(RunDir(source)) if source.is_dir() else load_manifest(source)
     check_suits_group(manifest)
+    if manifest.data.own or needs_copy(manifest):
+        holding = "their own data" if manifest.data.own else "a copy of the corpus"
+        say(f"only members that have joined with --data-dir, for {holding}, can train in this run", err=True)
     return manifest

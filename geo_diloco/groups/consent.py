@@ -1,4 +1,4 @@
-"""The runs that a group can serve: those that need no code and no file of a member's."""
+"""The runs that a group can serve: those that need no code, and no file of a member's outside its `--data-dir`."""
 
 from __future__ import annotations
 
@@ -12,19 +12,32 @@ from geo_diloco.manifest import RunManifest
 def check_suits_group(manifest: RunManifest) -> None:
     """Refuse what members would, before a run is founded. The founder then serves the tokenizer by itself."""
     try:
-        check_is_built_in(replace(manifest, data=replace(manifest.data, tokenizer="bytes")))
+        check_is_built_in(replace(manifest, data=replace(manifest.data, tokenizer="bytes")), has_data_dir=True)
     except (ConfigError, ConsentError) as error:
-        serve = "set serve = true for its local data, or " if isinstance(error, ConsentError) else ""
-        raise ConfigError(f"--group: {error.problem}", remedy=f"{serve}start it without --group") from error
+        raise ConfigError(f"--group: {error.problem}", remedy="start it without --group") from error
 
 
-def check_is_built_in(manifest: RunManifest) -> None:
-    if manifest.script is not None or manifest.model.factory is not None:
+def check_is_built_in(manifest: RunManifest, *, has_data_dir: bool = False) -> None:
+    if manifest.script is not None or manifest.model.factory is not None or manifest.data.own == "script":
         raise ConfigError("this run needs a script, and a member runs no code but geo-diloco's")
-    if manifest.data.own is not None:
-        raise ConfigError("this run trains on each learner's own files, and a member lends none")
+    if manifest.data.own is not None and not has_data_dir:
+        raise ConfigError(
+            "this run trains on each learner's own files, and a member lends only those in its --data-dir",
+            remedy="join again with --data-dir FOLDER",
+        )
+    if needs_copy(manifest) and not has_data_dir:
+        raise ConsentError(
+            "this run does not serve its corpus, so a member needs a copy",
+            remedy="copy it from the owner, and join again with --data-dir FOLDER",
+        )
     for key in _keys_with_local_paths(manifest):
-        raise ConsentError(f"this run does not serve what its {key} names, and a member lends none of its files")
+        raise ConsentError(f"this run does not serve what its {key} names, and a member opens no path of a run")
+
+
+def needs_copy(manifest: RunManifest) -> bool:
+    from geo_diloco.training.data.sources import is_remote
+
+    return not all(part.serve or part.source == "stdlib" or is_remote(part.source) for part in manifest.data.parts())
 
 
 def _keys_with_local_paths(manifest: RunManifest) -> Iterator[str]:
@@ -32,12 +45,7 @@ def _keys_with_local_paths(manifest: RunManifest) -> Iterator[str]:
 
     Only the founder reads `model.pretrained`, `model.lora.adapter`, `data.chat.template` and `data.test_source`.
     """
-    from geo_diloco.training.data.sources import is_remote
-
     data = manifest.data
-    for part in data.parts():
-        if not (part.serve or part.source == "stdlib" or is_remote(part.source)):
-            yield "data.mix" if data.mix else "data.source"
     serves_tokenizer = any(asset.name.startswith("tokenizer/") for asset in manifest.assets)
     if data.tokenizer != "bytes" and not serves_tokenizer:
         yield "data.tokenizer"

@@ -15,6 +15,7 @@ import sys
 import threading
 from collections.abc import Callable
 from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO
 
 from geo_diloco import errors
@@ -96,6 +97,7 @@ def _train(config: PeerConfig, orders: BinaryIO, report: Report) -> None:
         from geo_diloco.node.api.builtin import join_and_train
         from geo_diloco.node.folder.bases import keep_bases
         from geo_diloco.node.folder.rundir import RunDir
+        from geo_diloco.node.startup.consent import record_member
         from geo_diloco.training.models.base_weights import base_assets
         from geo_diloco.training.models.lora import import_libraries
 
@@ -106,7 +108,9 @@ def _train(config: PeerConfig, orders: BinaryIO, report: Report) -> None:
     order = json.loads(line)
     may_begin = _follow_in_background(orders)
 
-    def keep_base(peer: Peer) -> None:
+    def accept(peer: Peer) -> None:
+        if peer.rank == 0:
+            record_member(RunDir(peer.run_dir))
         if order["keeps_bases"] and peer.rank == 0:
             keep_bases(RunDir(peer.run_dir), base_assets(peer.manifest))
 
@@ -115,8 +119,8 @@ def _train(config: PeerConfig, orders: BinaryIO, report: Report) -> None:
         while not (may_begin.wait(POLL_S) or peer.control.leave_reason or peer.finished):
             pass
 
-    check = partial(_check_run, order.get("download_limit"))
-    result = join_and_train(_parsed(order["invite"]), _with_order(config, order), keep_base, wait_for_others, check)
+    check = partial(_check_run, order.get("download_limit"), has_data_dir=config.data_dir is not None)
+    result = join_and_train(_parsed(order["invite"]), _with_order(config, order), accept, wait_for_others, check)
     report("ended", is_finished=result.is_finished, tokens=result.tokens_merged)
 
 
@@ -124,7 +128,9 @@ def _stand_by(config: PeerConfig, orders: BinaryIO, report: Report) -> None:
     with lasting_imports():
         from geo_diloco.node.api.launch import install_gc_policy, supervised
         from geo_diloco.node.api.standby import Standby
+        from geo_diloco.node.folder.rundir import RunDir
         from geo_diloco.node.machine.hardware import set_threads
+        from geo_diloco.node.startup.consent import record_member
 
     if not (line := orders.readline()):
         return
@@ -132,6 +138,12 @@ def _stand_by(config: PeerConfig, orders: BinaryIO, report: Report) -> None:
     config = _with_order(config, order)
     set_threads(config.threads)
     _follow_in_background(orders)
+
+    def accept(manifest: RunManifest, corpus_bytes: int) -> None:
+        has_data = config.data_dir is not None or manifest.data.own is not None  # a standby reads no site's own files
+        _check_run(order.get("download_limit"), manifest, corpus_bytes, has_data_dir=has_data)
+        record_member(RunDir(Path(order["run_dir"])))
+
     with (
         supervised("standby", config) as (supervisor, signals),
         Standby(
@@ -140,23 +152,28 @@ def _stand_by(config: PeerConfig, orders: BinaryIO, report: Report) -> None:
             check=signals.check,
             preparing=signals.raising,
             supervisor=supervisor,
-            accept=partial(_check_run, order.get("download_limit")),
+            accept=accept,
         ) as standby,
     ):
         install_gc_policy()
-        report("ready")
+        is_ready = False
         was_finished = False
         while not signals.stop_requested.wait(POLL_S):
             if standby.failure is not None:
                 raise standby.failure
+            if not is_ready and (standby._has_corpus.is_set() or standby.is_finished):
+                is_ready = True
+                report("ready")
             if standby.is_finished != was_finished:
                 was_finished = not was_finished
                 report("complete", is_complete=was_finished)
     report("ended", is_finished=was_finished)
 
 
-def _check_run(download_limit: int | None, manifest: RunManifest, corpus_bytes: int = 0) -> None:
-    check_is_built_in(manifest)
+def _check_run(
+    download_limit: int | None, manifest: RunManifest, corpus_bytes: int = 0, *, has_data_dir: bool = False
+) -> None:
+    check_is_built_in(manifest, has_data_dir=has_data_dir)
     size = corpus_bytes + sum(each.size for each in manifest.assets)
     if download_limit is not None and size > download_limit:
         need, allowed = compared_sizes(size, download_limit)

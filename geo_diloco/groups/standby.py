@@ -9,6 +9,7 @@ from geo_diloco.config import PeerConfig, peer_config_from
 from geo_diloco.errors import (
     BlobError,
     ConfigError,
+    ConsentError,
     DiskShortageError,
     GeoDilocoError,
     LayoutError,
@@ -43,6 +44,7 @@ _OBSTACLES: dict[type, tuple[str, str]] = {
         "its port is taken, its relay can't be used, or the run does not suit its flags",
         "free the port or join again with another --port, and see its terminal for the rest",
     ),
+    ConsentError: ("it has no copy of a corpus that the run does not serve", "join again with --data-dir"),
     RunDirError: ("its folder is full, damaged or not writable", "free some space, or see its terminal"),
     BlobError: ("its disk is full or has failed", "free some space, or see its terminal"),
     ModelError: ("it can't build the model", "install the owner's version of transformers"),

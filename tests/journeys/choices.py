@@ -56,6 +56,8 @@ class Data(Choice):
     write: Callable
     is_chat: bool = True
     stays_on_site: bool = False
+    is_copied: bool = False
+    """Whether every other member, from the first on, has a copy."""
     is_script: bool = False
     """Whether the learners run `script.py`, which has the rows, instead of `join`."""
     init_flags: tuple = ()
@@ -192,6 +194,8 @@ UNPAIRED = [
     Fleet("8", 8, epochs=6),
     Training("defaults", 0.0015, has_defaults=True, init_flags=("--lora",)),
     Midway("founder_asleep", events.suspend_founder),
+    Midway("site_crashed", events.crash_site),
+    Data("copied", "jsonl", task.write_text, is_chat=False, is_copied=True),
     Data("log", "csv", task.write_log, init_flags=task.LOG_FLAGS),
     Data("script", "jsonl", task.write_messages, is_script=True),
 ]
@@ -205,6 +209,10 @@ PINNED = [
     "learner_killed-llama_bf16-default-lora-messages-private-best-8",
     # Eight learners from scratch, whose merges are late on a busy host.
     "calm-llama_bf16-default-scratch-text-open-syncer_folder-8",
+    # Sites that keep their data. After the takeover, the first serves its copy to the member that has none.
+    "takeover-llama_bf16-fsdp-scratch-copied-group-syncer_folder-3",
+    "site_crashed-llama_bf16-fsdp-scratch-copied-group-syncer_folder-8",
+    "site_crashed-llama_bf16-default-lora-own_parquet-group-syncer_folder-2",
     # A standby must go on with the budget that the founder has lengthened.
     "takeover-llama_wide-default-defaults-messages-open-syncer_folder-3",
     "calm-llama_bf16-default-full-messages-thinnest-syncer_folder-1",
@@ -272,7 +280,6 @@ PAIRED = [
 REFUSED = {
     "calm-llama_bf16-fsdp-qlora-messages-open-syncer_folder-1": ({"fsdp", "qlora"}, "GD-103"),
     "calm-llama_bf16-v060-lora-described-open-syncer_folder-1": ({"v060", "described"}, "GD-202"),
-    "calm-llama_bf16-default-lora-own_parquet-group-syncer_folder-1": ({"own_parquet", "group"}, "GD-103"),
 }
 """For each combination that is not supported: a journey that tries it, its values, and the code of the refusal."""
 

@@ -20,6 +20,13 @@ def kill_learner(run):
     run.join(run.learners[:1])
 
 
+def crash_site(run):
+    """The member must start its learner again by itself."""
+    run.reach_midway()
+    run.crash_learner(run.learners[0])
+    run.join(run.learners[:1])
+
+
 def kill_founder(run):
     run.reach_midway()
     run.kill("founder")

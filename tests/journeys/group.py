@@ -2,15 +2,18 @@
 
 import json
 import math
+import os
 import signal
 from collections import Counter
 from contextlib import nullcontext, suppress
+from pathlib import Path
 
 import pytest
 
 from benchmarks.support.internet import DATA_CENTRE, Internet, Site, why_no_internet
 from geo_diloco.errors import DirectoryError, RunDirError
 from geo_diloco.node import folder_status
+from geo_diloco.node.control.channel import send_request
 from tests.journeys import command, task
 from tests.journeys.run import HELD_AT, MIDWAY, PACE_MS, Refused, Run
 from tests.support.forks import FORK_CHILDREN, REPOSITORY
@@ -72,6 +75,10 @@ class GroupRun(Run):
         """`job` has options of torchrun, which starts the first learner if that has several ranks."""
         journey = self.journey
         usual = ["--name", name, *journey.training.join_flags]
+        if journey.data.stays_on_site:
+            usual += ["--data-dir", self._site_data(name)]
+        if self._has_copy(name):
+            usual += ["--data-dir", "copy"]
         if name == self.learners[0]:
             usual += journey.machine.join_flags
         if name == self.learners[0] and journey.machine.ranks > 1:
@@ -80,6 +87,14 @@ class GroupRun(Run):
         launcher = ("-c", AGENT, "--master-addr=127.0.0.1", *job, *forked_ranks) if job else ()
         self.begin(name, "join", self.invite, *usual, *flags, launcher=launcher)
         self._finished[name] = 0
+
+    def _has_copy(self, name):
+        return self.journey.data.is_copied and name in self.member_names[::2]
+
+    def crash_learner(self, name):
+        """Kill the process that holds the member's folder of the run."""
+        (folder,) = self.run_folders(name)
+        os.kill(send_request(Path((folder / "lock").read_text()), "state").pid, signal.SIGKILL)
 
     def stop_member(self, name):
         """torchrun itself would answer a signal with a traceback."""
@@ -136,6 +151,8 @@ class GroupRun(Run):
         for name in set(names).intersection(self.member_names) - self.processes.keys():
             self.start_member(name)
         self.wait(lambda: all(self._starts_of(name) > self._joined[name] for name in names), f"{names} to be ready")
+        for name in filter(self._has_copy, names):
+            self.wait_said(name, "from this machine's copy")
         self._joined |= {name: self._starts_of(name) for name in names}
 
     def expect_end(self, name):

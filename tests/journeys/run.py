@@ -4,6 +4,7 @@ import json
 import math
 import os
 import re
+import shutil
 import signal
 import tomllib
 from contextlib import suppress
@@ -138,6 +139,9 @@ class Run(Peers):
         flags += self.plan_flags(PLANNED_EPOCHS)
         if journey.data.is_chat and journey.model.template == "chatml" and not journey.training.continues_adapter:
             flags += ["--chat-template", "chatml"]
+        if journey.data.is_copied:
+            (self.root / "copy").mkdir()
+            shutil.copy(data, self.root / "copy")
         if journey.data.stays_on_site:
             flags += ["--own-data"]
             for index, name in enumerate(self.learners):

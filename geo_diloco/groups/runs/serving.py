@@ -295,7 +295,7 @@ class ServedRun:
         status = self._succession.syncers_status(RunStatus.parse(founder.status()))
         if status is None or status.finished:
             return False
-        name = self._succession.successor(status)
+        name = self._succession.successor(status, with_corpus=True)
         if name is None:
             self._succession.tell_outlook(status)
         if name is None or not (self._may_begin and (status.heldout or status.commits)):

@@ -87,12 +87,16 @@ class Succession:
         remote = self._remote
         return remote if remote is not None and (remote.role == "syncer" or remote.finished) else None
 
-    def successor(self, status: RunStatus) -> str | None:
-        """Return the name of a member that has all that it needs to take over, or has done so."""
+    def successor(self, status: RunStatus, *, with_corpus: bool = False) -> str | None:
+        """Return the name of a member that can take over, or has done so. A standby is ready once it has the corpus."""
         standbys = (status.election.standbys or []) if status.election else []
         peers = [status.peer, *(each.peer for each in standbys if each.here and each.stored_seq is not None)]
         members = filter(None, map(self._crew.member_of, peers))
-        return next((member.name for member, seen in members if seen.stands_by(self._crew.run)), None)
+        for member, seen in members:
+            is_ready = seen.standby != StandbyState.CHANGING
+            if seen.stands_by(self._crew.run) and (is_ready or not with_corpus):
+                return member.name
+        return None
 
     # ---- telling the owner
 
@@ -125,7 +129,7 @@ class Succession:
         if all(obstacles.values()):
             reasons = ", and ".join(f"{name} {why}" for name, why in obstacles.items())
             return _Outlook(f"{waits}, because {reasons}", may_pass="outlook" in self._said)
-        name = self.successor(status)
+        name = self.successor(status, with_corpus=True)
         names = " or ".join(each for each, why in obstacles.items() if not why)
         if name is None or status.election is None:
             is_first = "outlook" not in self._said

@@ -7,8 +7,11 @@ It resumes from its newest snapshot, or from the one it joined with.
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections.abc import Callable
 from contextlib import AbstractContextManager, AsyncExitStack, nullcontext
+from dataclasses import replace
+from typing import NamedTuple
 
 import torch
 
@@ -35,9 +38,20 @@ from geo_diloco.protocol.messages import BlobRef
 from geo_diloco.runtime.discovery.availability import require_dht_for_standby
 from geo_diloco.runtime.discovery.dht import load_library
 from geo_diloco.runtime.storage.assets import AssetStore
+from geo_diloco.runtime.transfer.context import TransferContext
 from geo_diloco.runtime.wire.invite import Invite
 
 REPAIR_S = 60.0
+QUICK_CORPUS_BYTES = 32 << 20
+"""A corpus of up to this size is downloaded before the standby starts, and a larger one in the background."""
+_NO_MIRROR = ", name a copy with --data-dir, or join with --no-mirror"
+
+
+class _Joined(NamedTuple):
+    launcher: ListeningLauncher
+    context: JoinContext
+    chunks: list[BlobRef]
+    """Those of the corpus that this standby is to hold."""
 
 
 class Standby(ListeningPeer):
@@ -62,6 +76,7 @@ class Standby(ListeningPeer):
             require_dht_for_standby()
             with preparing():
                 load_library()
+        self._has_corpus = threading.Event()
         self._held = hold_slot(invite.run, config.run_dir, is_standby=True)
         self._log = stderr_log(self._held.log, level=config.log_level, keep_history=keeps_history(config))
         super().__init__(NodeThread("geo_diloco standby"))
@@ -73,13 +88,24 @@ class Standby(ListeningPeer):
                 self._serve_metrics(config, invite.run, self._log)
                 if supervisor is not None:
                     supervisor.start(invite.run, self._held, config, self._log)
-                self._launcher = self._thread.wait(_join(invite, self._held, config, self._log, accept), check=check)
-                self.info: FounderInfo = self._thread.wait(self._launcher.start(), check=check)
+                joined = self._thread.wait(_join(invite, self._held, config, self._log, accept), check=check)
+                self._launcher = joined.launcher
+                self.info: FounderInfo = self._thread.wait(self._start(joined), check=check)
             ready = f"listening at {self.info.http}, which the syncer will check; its files: {self._held.root}"
             self._log.note("standby", ready)
         except BaseException:
             self.close()
             raise
+
+    async def _start(self, joined: _Joined) -> FounderInfo:
+        async def mirror(transfers: TransferContext) -> None:
+            downloader = replace(joined.context, transfers=transfers).downloader()
+            await downloader.fetch_all(joined.chunks, joined.launcher.ctx.assets, "the corpus", remedy=_NO_MIRROR)
+            self._has_corpus.set()
+
+        info = await joined.launcher.start()
+        joined.launcher.download_in_background(mirror)
+        return info
 
     @property
     def run_dir(self) -> RunDir:
@@ -92,7 +118,7 @@ class Standby(ListeningPeer):
 
 async def _join(
     invite: Invite, run_dir: RunDir, config: PeerConfig, log: EventLog, accept: Callable[[RunManifest, int], None]
-) -> ListeningLauncher:
+) -> _Joined:
     """Find the run, then restore or download its state. Raises LayoutError or RunDirError."""
     await check_relay(config)
     join = await enter(invite, run_dir, config, log, accept=lambda manifest: accept(manifest, 0))
@@ -110,21 +136,21 @@ async def _join(
             place = await catch_up(join, ctx)
         on_failure.pop_all()
     await join.transfers.close()
-    return ListeningLauncher(ctx, directory=join.directory, first=place)
+    return _Joined(ListeningLauncher(ctx, directory=join.directory, first=place), join, refs)
 
 
 async def _copy_corpus(
     join: JoinContext, refs: list[BlobRef], assets: AssetStore, config: PeerConfig, state_bytes: int
 ) -> None:
-    """Download a served corpus before this standby counts as ready, so that the data outlives the founder."""
-    remedy = ", or join with --no-mirror"
+    """Download what a takeover needs of a served corpus, which is its held-out data, or all of a small one."""
+    size = sum(ref.size for ref in refs)
     if refs and config.resource_check:
-        check_download(
-            "the corpus", state_bytes + sum(ref.size for ref in refs), max_disk=config.max_disk, remedy=remedy
-        )
+        check_download("the corpus", state_bytes + size, max_disk=config.max_disk, remedy=_NO_MIRROR)
+    if size > QUICK_CORPUS_BYTES:
+        refs = await asyncio.to_thread(served_blobs, join.manifest, assets.root, mirror=False)
     try:
         # The run may need the vote of a standby that comes back, so that one does not wait for ever.
         async with asyncio.timeout(REPAIR_S if join.run_dir.joined.exists() else None), join.until_refused():
-            await join.downloader().fetch_all(refs, assets, "the corpus", remedy=remedy)
+            await join.downloader().fetch_all(refs, assets, "the corpus", remedy=_NO_MIRROR)
     except TimeoutError:
-        join.log.note("join", "this copy of the corpus is incomplete; the next start fetches more", level="warning")
+        join.log.note("join", "this copy of the corpus is incomplete; the rest is still awaited", level="warning")

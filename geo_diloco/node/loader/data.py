@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import os
 import threading
 from collections.abc import Callable
 from contextlib import ExitStack, closing, suppress
@@ -12,13 +11,14 @@ from typing import NamedTuple
 
 import torch
 
-from geo_diloco.common.observability import EventLog
+from geo_diloco.common.observability import EventLog, printable, size_text
 from geo_diloco.config import PeerConfig
 from geo_diloco.errors import BlobError, ConsentError, DataError
 from geo_diloco.manifest import RunManifest
 from geo_diloco.node.folder.corpus_summary import has_summary, read_summary
 from geo_diloco.node.folder.rundir import RunDir
-from geo_diloco.node.startup.consent import is_trusted
+from geo_diloco.node.startup.consent import is_member, is_trusted
+from geo_diloco.node.startup.copies import find_copies, has_sizes
 from geo_diloco.node.startup.corpus import chunk_ref, find_files, own_sources, read_files, read_index
 from geo_diloco.protocol.messages import BlobRef
 from geo_diloco.training.chat.batch import Batch, as_batch
@@ -26,7 +26,7 @@ from geo_diloco.training.data.cache import TokenCache
 from geo_diloco.training.data.chunks import content_digest, decompress
 from geo_diloco.training.data.corpus import run_encoder
 from geo_diloco.training.data.index import CorpusIndex, FileList, open_reader
-from geo_diloco.training.data.local import chunk_function, files_digest, open_files, split_pattern
+from geo_diloco.training.data.local import chunk_function, files_digest, open_files, source_name, split_pattern
 from geo_diloco.training.data.mixture import Mixture, heldout_sequences
 from geo_diloco.training.data.sources import Location, SourceUnavailable, is_remote
 from geo_diloco.training.data.sources.stores.retries import Retries
@@ -80,7 +80,7 @@ class PeerData:
         A source for `training` caches its tokens and waits for a server that is down.
         """
         self._check_own_data()
-        spec, own = self._spec, own_sources(self._spec, self._config.data_dir)
+        spec, own = self._spec, own_sources(self._spec, self._own_dir)
         cache = TokenCache(self._folder.cache / "tokens", self._config.data_cache) if training else None
         if spec.source == "stdlib" and not (spec.mix or own[0]):
             return StdlibSource(spec, self._encoder())
@@ -99,6 +99,27 @@ class PeerData:
             stack.pop_all()
         return opened
 
+    @property
+    def _own_dir(self) -> Path | None:
+        """The data that replaces the run's. A member lends its own files only to a run that has no others."""
+        lends_only_copies = is_member(self._folder) and self._spec.own is None
+        return None if lends_only_copies else self._config.data_dir
+
+    @functools.cached_property
+    def _lent_copies(self) -> dict[int, Path]:
+        data_dir = self._config.data_dir
+        if data_dir is None or self._own_dir is not None:
+            return {}
+        copies = find_copies(self._manifest, self._folder, data_dir, self._log)
+        for part, spec in enumerate(self._spec.parts()):
+            name = printable(source_name(spec.source))
+            if part in copies:  # a member shows only warnings
+                self._log.note("data", f"reading {name} from this machine's copy in {copies[part]}", level="warning")
+            elif spec.serve or is_remote(spec.source):
+                text = f"--data-dir {data_dir} has no verified copy of {name}, so that is downloaded as it is needed"
+                self._log.note("data", text, level="warning")
+        return copies
+
     def _check_own_data(self) -> None:
         if self._spec.own == "script":
             raise DataError("this run has no corpus: its learners are scripts that load their own data")
@@ -112,6 +133,8 @@ class PeerData:
             self._require_trust("data.source", spec.source)
         if own or index is None:
             return self._open_own(context, own or spec.source, index)
+        if context.part in self._lent_copies:
+            return self._open_copy(context, index, str(self._lent_copies[context.part]))
         if spec.serve:
             read = functools.partial(self._served, index)
             return ChunkSource(spec, index, read, context.encoder, cache=context.cache)
@@ -126,7 +149,7 @@ class PeerData:
 
     def check(self) -> None:
         """Raise ConsentError early, before the state is downloaded, if `looping_stream` would raise it."""
-        if self._index is None and self._spec.source != "stdlib" and self._config.data_dir is None:
+        if self._index is None and self._spec.source != "stdlib" and self._own_dir is None:
             self._require_trust("data.source", self._spec.source)
 
     def looping_stream(self, *, share: int, cursor: int, pass_number: int) -> TokenStream:
@@ -135,7 +158,7 @@ class PeerData:
         self._check_own_data()
         self._log.note("data", f"tokenising share {share}")
         if self._index is None:
-            tokens = share_tokens(self._spec, share, data_dir=self._config.data_dir, encoder=self._encoder())
+            tokens = share_tokens(self._spec, share, data_dir=self._own_dir, encoder=self._encoder())
         else:
             with closing(self.open()) as source:
                 tokens = whole_share(source, share)
@@ -151,7 +174,7 @@ class PeerData:
                 tokens = source.heldout()
         else:
             self.check()
-            tokens = share_tokens(spec, "heldout", data_dir=self._config.data_dir, encoder=self._encoder())
+            tokens = share_tokens(spec, "heldout", data_dir=self._own_dir, encoder=self._encoder())
         return [as_batch(rows, spec) for rows in evaluation_batches(tokens, spec, count)]
 
     def _heldout_by_source(self, mixture: Mixture, count: int) -> list[Batch]:
@@ -169,6 +192,11 @@ class PeerData:
         return is_trusted(self._manifest.run_id(), self._folder)
 
     def _require_trust(self, key: str, path: str) -> None:
+        if is_member(self._folder):
+            raise ConsentError(
+                f"the run has no digests for {key} = {path!r}, so a member can't recognise a copy",
+                remedy="ask the owner to start it where those files are, or to plan it with `init --own-data`",
+            )
         if not self._is_trusted:
             raise ConsentError(
                 f"the run's manifest has {key} = {path!r} and no digests for it, so it is not read on this machine; "
@@ -204,10 +232,8 @@ class PeerData:
         """Open data that the user chose. A copy of the run's corpus is split exactly like the original."""
         (part, encoder, cache), spec = context, self._spec
         files = find_files(source, self._manifest, self._folder, self._log, part)
-        if index is not None and files.sizes == (original := read_files(self._folder.assets, part)).sizes:
-            reader = open_reader(original, Location(files.root), index, spec)
-            read = chunk_function(reader, index)
-            return ChunkSource(spec, index, read, encoder, close=reader.close, cache=cache, mutable=True)
+        if index is not None and files.sizes == read_files(self._folder.assets, part).sizes:
+            return self._open_copy(context, index, files.root)
         if files.is_chat and spec.chat is None:
             raise DataError(f"{source}: holds conversations, and this run trains on plain text; give text instead")
         size = 0
@@ -221,6 +247,12 @@ class PeerData:
         opened = open_files(files, spec, encoder, heldout_sequences=heldout, cache=cache, sequences=size)
         opened.own_sequences = size
         return opened
+
+    def _open_copy(self, context: _PartContext, index: CorpusIndex, root: str) -> ChunkSource:
+        part, encoder, cache = context
+        reader = open_reader(read_files(self._folder.assets, part), Location(root), index, self._spec)
+        read = chunk_function(reader, index)
+        return ChunkSource(self._spec, index, read, encoder, close=reader.close, cache=cache, mutable=True)
 
     def _open_named(self, context: _PartContext, index: CorpusIndex) -> ChunkSource:
         """Open the path or URL that the run names. Local files are parsed only if they have the run's digest."""
@@ -269,13 +301,15 @@ class PeerData:
         The digests of chunks can't vouch for a file: they need it parsed, and may cover as little as the owner likes.
         """
         source = self._spec.parts()[part].source
+        if is_member(self._folder):
+            raise _no_lent_copy(files)
         if is_remote(source):  # the list of files must not lead to a path that the manifest does not show
             raise _no_copy(source)
         digest = None if self._is_trusted else self._files_digest(part)
         named = split_pattern(source)[0].absolute()
         for root in dict.fromkeys((named, named.parent, Path(files.root).absolute())):
             with suppress(OSError):
-                if _has_sizes(files, root) and (digest is None or files_digest(files, root) == digest):
+                if has_sizes(files, root) and (digest is None or files_digest(files, root) == digest):
                     return root
         raise _no_copy(source)
 
@@ -290,9 +324,14 @@ class PeerData:
         return digests[part]
 
 
-def _has_sizes(files: FileList, root: Path) -> bool:
-    """Return whether `root` has regular files of these names and sizes. No file is opened."""
-    return all(os.path.isfile(root / name) and os.path.getsize(root / name) == size for name, size in files.sizes)
+def _no_lent_copy(files: FileList) -> ConsentError:
+    sizes = dict(files.sizes)
+    example = next(iter(sizes), "")
+    wanted = f"{len(sizes):,} file(s) of {size_text(sum(sizes.values()))}, such as {example!r}"
+    return ConsentError(
+        f"the run does not serve its corpus, and this member's --data-dir has no identical copy of its {wanted}",
+        remedy="copy them from the owner, and join with --data-dir FOLDER",
+    )
 
 
 def _no_copy(source: str) -> ConsentError:

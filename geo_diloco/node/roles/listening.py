@@ -116,6 +116,11 @@ class ListeningLauncher:
         )
         return await self.node.start(self._first, port)
 
+    def download_in_background(self, download: Callable[[TransferContext], Coroutine[Any, Any, None]]) -> None:
+        """Run a download within this peer's limits, until it leaves. If that raises, the node fails."""
+        assert self.node is not None
+        self.node._spawn(download(self._transfers), name="download")
+
     async def _join_directory(self, port: int) -> Directory:
         """Join the directory on the previous port if possible, so that the addresses in invites stay valid."""
         try:

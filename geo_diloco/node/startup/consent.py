@@ -16,6 +16,7 @@ from geo_diloco.runtime.storage.disk import atomic_write
 
 _FILE = "data-consent"
 _YES, _NO = b"yes\n", b"no\n"
+_MEMBER_FILE = "member"
 
 
 def record_founder(run: RunId) -> None:
@@ -29,6 +30,16 @@ def record_learner(folder: RunDir) -> None:
     """Record whether the folder trusts the manifest. Call this before its first checkpoint is written."""
     if not (folder.root / _FILE).exists():
         atomic_write(folder.root / _FILE, _YES if _trusts(folder) else _NO)
+
+
+def record_member(folder: RunDir) -> None:
+    """Mark the folder of a group's member, whose user has chosen `--data-dir` without knowing this run."""
+    if not is_member(folder):
+        atomic_write(folder.root / _MEMBER_FILE, b"")
+
+
+def is_member(folder: RunDir) -> bool:
+    return (folder.root / _MEMBER_FILE).exists()
 
 
 def is_trusted(run: RunId, folder: RunDir) -> bool:

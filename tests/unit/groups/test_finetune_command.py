@@ -64,7 +64,6 @@ def folder(tmp_path, monkeypatch):
         ("group members", "owns no group"),
         ("group leave", "is in no group"),
         ("relay http://x", "is no host name"),
-        (f"join {GROUP} --data-dir .", "--data-dir needs the invite of a single run"),
         (f"join {GROUP} --no-train", "--no-train needs the invite of a single run"),
         (f"join {GROUP} --name '\x1b[2J'", "printable characters"),
         (f"join {RUN} --at-login", "--at-login needs the invite of a group"),
@@ -94,14 +93,12 @@ def test_a_new_port_alone_is_not_ignored(monkeypatch, capsys):
     ("command", "expected"),
     [
         ("finetune m rows.jsonl --group lab --detach", "name one with `geo-diloco group trust lab MEMBER`"),
-        ("start local.toml --group lab", "set serve = true for its local data"),
-        ("start own.toml --group lab", "a member lends none; start it without --group"),
+        ("start own.toml --group lab", "runs no code but geo-diloco's; start it without --group"),
     ],
 )
 def test_a_run_that_a_group_cannot_serve_is_refused_before_it_is_founded(command, expected, monkeypatch, capsys):
     GroupFolder("lab").set_address(GroupAddress(host="127.0.0.1", port=1, contacts=("127.0.0.1:1",)))
-    Path("local.toml").write_text(manifest_template().replace('"stdlib"', '"rows.jsonl"'))
-    Path("own.toml").write_text(manifest_template().replace('source = "stdlib"', 'own = "files"'))
+    Path("own.toml").write_text(manifest_template().replace('source = "stdlib"', 'own = "script"'))
     monkeypatch.setattr(sys, "argv", ["geo-diloco", *shlex.split(command)])
     with pytest.raises(SystemExit, match="2"):
         cli.main()
