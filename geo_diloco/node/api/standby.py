@@ -30,7 +30,8 @@ from geo_diloco.node.resources.estimates import check_resources, estimate
 from geo_diloco.node.resources.preflight import checked_layout
 from geo_diloco.node.roles.listening import ListeningLauncher
 from geo_diloco.node.startup.assets import check_download
-from geo_diloco.node.startup.corpus import served_blobs
+from geo_diloco.node.startup.copies import find_copies
+from geo_diloco.node.startup.corpus import serve_from_copy, served_blobs
 from geo_diloco.node.startup.found import FounderInfo, restore_state
 from geo_diloco.node.startup.join import JoinContext, catch_up, enter
 from geo_diloco.node.startup.relay import check_relay
@@ -128,7 +129,7 @@ async def _join(
         check_resources(join.manifest, layout, "syncer", config, run_dir.root)
         ctx = await asyncio.to_thread(join.open_node, "syncer", layout, config)
         on_failure.push_async_callback(ctx.close)
-        refs = await asyncio.to_thread(served_blobs, join.manifest, ctx.assets.root, mirror=config.mirror)
+        refs = await asyncio.to_thread(_serve_copies, join, ctx.assets, config)
         await asyncio.to_thread(accept, join.manifest, sum(ref.size for ref in refs))
         await _copy_corpus(join, refs, ctx.assets, config, estimate(join.manifest, layout, "syncer").disk_bytes)
         place: Place | None = (None, join.url) if join.url else None
@@ -137,6 +138,14 @@ async def _join(
         on_failure.pop_all()
     await join.transfers.close()
     return _Joined(ListeningLauncher(ctx, directory=join.directory, first=place), join, refs)
+
+
+def _serve_copies(join: JoinContext, assets: AssetStore, config: PeerConfig) -> list[BlobRef]:
+    """Serve the sources of which `--data-dir` has a copy. Return the chunks to store of the others."""
+    refs = served_blobs(join.manifest, assets.root, mirror=config.mirror)
+    copies = find_copies(join.manifest, join.run_dir, config.data_dir, join.log) if refs else {}
+    served = [part for part, root in copies.items() if serve_from_copy(join.manifest, assets, part, root, join.log)]
+    return [ref for ref in refs if not assets.blobs.has(ref)] if served else refs
 
 
 async def _copy_corpus(

@@ -137,7 +137,7 @@ class PeerData:
             return self._open_copy(context, index, str(self._lent_copies[context.part]))
         if spec.serve:
             read = functools.partial(self._served, index)
-            return ChunkSource(spec, index, read, context.encoder, cache=context.cache)
+            return ChunkSource(spec, index, read, context.encoder, cache=context.cache, concurrent=True)
         return self._open_named(context, index)
 
     def _sequences(self, sources: list[ChunkSource]) -> list[int]:
