@@ -135,7 +135,7 @@ def measure(root: Path, seconds: float) -> None:
             text = loader_rate("text")
             after = tokenizer_rate(root, seconds / 2)
             tokens = loader_rate("tokens")
-    alone = (before + after) / 2
+    alone = max(before, after)
     cores = len(os.sched_getaffinity(0))
     print(f"tokenizer alone on {cores} cores: {alone:,.0f} tokens/s ({before:,.0f} before, {after:,.0f} after)")
     print(f"text through the relay: {text:,.0f} tokens/s, {text / alone:.2f} of the tokenizer (target: 0.8)")

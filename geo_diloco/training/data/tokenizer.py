@@ -18,6 +18,8 @@ from geo_diloco.training.models.tokenizer_files import load_tokenizer, open_toke
 
 BATCH_CHARACTERS = 1 << 16
 """A tokenizer needs about a hundred times its input in memory, so longer documents are split."""
+WORKER_BATCH_CHARACTERS = 1 << 19
+"""A worker is idle between batches, and tokenises one text at a time, so its batches are larger."""
 _WORD_GAP = re.compile(r"(?<=\S) (?=\S)")
 
 
@@ -68,7 +70,9 @@ class Encoder:
     def prompt(self, text: str) -> list[int]:
         """Return the tokens of a document's beginning."""
         if self._tokenizer is None:
-            return list(text.encode("utf-8", "replace"))
+            data = text.encode("utf-8", "replace")
+            self._check_vocabulary(np.frombuffer(data, np.uint8))
+            return list(data)
         begin = [] if self.bos is None else [self.bos]
         return [*begin, *self._tokenizer(text, add_special_tokens=False)["input_ids"]]
 
@@ -90,7 +94,8 @@ class Encoder:
 
     def _parts(self, records: Iterable[CorpusRecord]) -> Iterator[Any]:
         begins_document = True
-        for batch in _batches(records):
+        has_workers = self.concurrency > 1
+        for batch in _batches(records, WORKER_BATCH_CHARACTERS if has_workers else BATCH_CHARACTERS):
             encoded = iter(self._encode_texts([each.content for each in batch if isinstance(each.content, str)]))
             for content, ends in batch:
                 if isinstance(content, Conversation):
@@ -141,14 +146,14 @@ def windows(tokens: NDArray[Any], length: int, *, from_end: bool = False) -> NDA
     return (tokens[rest:] if from_end else tokens[: len(tokens) - rest]).reshape(-1, length)
 
 
-def _batches(records: Iterable[CorpusRecord]) -> Iterator[list[CorpusRecord]]:
+def _batches(records: Iterable[CorpusRecord], characters: int) -> Iterator[list[CorpusRecord]]:
     batch: list[CorpusRecord] = []
     size = 0
     for record in records:
         for piece in _split(record):
             batch.append(piece)
             size += len(piece.content)
-            if size >= BATCH_CHARACTERS:
+            if size >= characters:
                 yield batch
                 batch, size = [], 0
     yield batch

@@ -37,7 +37,8 @@ def _serve() -> None:
         encode = tokenizer.encode_batch if with_offsets else tokenizer.encode_batch_fast
         answer = [
             (array("I", each.ids), array("I", itertools.chain.from_iterable(each.offsets if with_offsets else ())))
-            for each in encode(texts, add_special_tokens=False)
+            for text in texts
+            for each in encode([text], add_special_tokens=False)
         ]
         pickle.dump(answer, sys.stdout.buffer)
         sys.stdout.buffer.flush()

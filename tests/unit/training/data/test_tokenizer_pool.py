@@ -42,6 +42,7 @@ def test_workers_give_the_same_tokens_and_end_with_the_encoder(at_once, kind):
     tokenizer.split_special_tokens = kind == "split special tokens"
     encoder = Encoder(tokenizer, bos=True)
     records = [*TEXTS, CorpusRecord(f"{tokenizer.bos_token}a{tokenizer.eos_token}", True)]
+    records.insert(0, CorpusRecord("a long document " * 9000, True))
     if kind == "chat":
         encoder = ChatEncoder(tokenizer, {"default": TEMPLATE}, DataSpec(sequence_length=128, chat=ChatSpec()))
         chats = [{"messages": turns(f"数据 {n}?", f"café {n}")} for n in range(5)]
