@@ -53,6 +53,7 @@ HOMES: dict[str, tuple[str, ...]] = {
     "sklearn": ("training/experiments/digits.py",),
     "tensorboard": ("monitoring/tensorboard.py",),
     "tomli_w": ("bench/", "cli/", "config/", "demo/", "node/", "groups/", "training/"),
+    "tokenizers": ("training/data/tokenizer_worker.py",),
     "torch": (
         "bench/",
         "node/",

@@ -74,7 +74,7 @@ class _Job:
     source: ChunkSource
     number: int
     stage: Literal["planned", "fetching", "fetched", "encoding", "done"] = "planned"
-    result: Fetched | NDArray[np.uint32] | BaseException | None = None
+    result: Fetched | NDArray[np.uint32] | Exception | None = None
     num_bytes: int = 0
 
 
@@ -140,7 +140,7 @@ class ReadAhead:
                 self._awaited = None
             if isinstance(job.result, np.ndarray):
                 return job.result
-            if isinstance(job.result, BaseException):
+            if isinstance(job.result, Exception):
                 raise job.result
             raise self._failure
 
@@ -214,16 +214,19 @@ class ReadAhead:
     # ---- a thread for each running job
 
     def _advance(self, job: _Job) -> None:
-        result: Fetched | NDArray[np.uint32] | BaseException
+        result: Fetched | NDArray[np.uint32] | Exception
+        # A panic in Rust is no `Exception`, and must not leave training waiting.
+        result = DataError(f"a library crashed on chunk {job.number} of the corpus; tell the run's owner")
+        num_bytes = 0
         try:
             result = job.source.encode(job.result) if isinstance(job.result, Fetched) else job.source.fetch(job.number)
             num_bytes = len(result.data) if isinstance(result, Fetched) else result.nbytes
-        except BaseException as error:  # raised again when training reaches this chunk
+        except Exception as error:  # raised again when training reaches this chunk
             result = error
-            num_bytes = 0
-        with self._changed:
-            job.result = result
-            job.num_bytes = num_bytes
-            job.stage = "fetched" if isinstance(result, Fetched) else "done"
-            self._running.remove(job)
-            self._changed.notify_all()
+        finally:
+            with self._changed:
+                job.result = result
+                job.num_bytes = num_bytes
+                job.stage = "fetched" if isinstance(result, Fetched) else "done"
+                self._running.remove(job)
+                self._changed.notify_all()

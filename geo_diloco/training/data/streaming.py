@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import itertools
 import math
 from collections.abc import Callable, Container, Generator, Iterator
 from fractions import Fraction
@@ -148,7 +149,8 @@ class ChunkSource:
         if chunk.number == HELDOUT and self.left_out:
             records = (each for each in records if record_key(each) not in self.left_out)
         tokens = self.encoder.encode(records)
-        is_on_disk = self._mutable and all(isinstance(each.content, np.ndarray) for each in decode_chunk(chunk.data))
+        first = itertools.islice(decode_chunk(chunk.data), 1)
+        is_on_disk = self._mutable and all(isinstance(each.content, np.ndarray) for each in first)
         if self._cache is not None and not is_on_disk:
             self._cache.put(chunk.cache_key, tokens)
         return tokens

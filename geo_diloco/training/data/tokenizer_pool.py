@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import json
 import os
-import pickle
 import subprocess
 import sys
 import threading
+from array import array
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple
@@ -38,7 +39,11 @@ def tokenise(tokenizer: Any, texts: list[str], *, offsets: bool = False) -> list
     return [Encoding(ids, ()) for ids in batch["input_ids"]]
 
 
-class _Worker:
+def _line(*values: object) -> bytes:
+    return json.dumps(values).encode() + b"\n"
+
+
+class _TokenizerProcess:
     def __init__(self, settings: bytes) -> None:
         watched = [str(os.getpid())] if hasattr(os, "fork") else []
         self.process = start_detached(
@@ -53,10 +58,17 @@ class _Worker:
     def tokenise(self, texts: list[str], *, offsets: bool) -> list[Encoding]:
         assert self.process.stdin is not None
         assert self.process.stdout is not None
-        self.process.stdin.write(self._unsent + pickle.dumps((texts, offsets)))
+        self.process.stdin.write(self._unsent + _line(texts, offsets))
         self.process.stdin.flush()
         self._unsent = b""
-        return [Encoding(*each) for each in pickle.load(self.process.stdout)]
+        counts = json.loads(self.process.stdout.readline())
+        return [Encoding(self._read(count), self._read(2 * count) if offsets else ()) for count in counts]
+
+    def _read(self, count: int) -> Sequence[int]:
+        assert self.process.stdout is not None
+        numbers = array("I")
+        numbers.fromfile(self.process.stdout, count)
+        return numbers
 
     def close(self) -> None:
         self.process.kill()
@@ -83,8 +95,8 @@ class TokenizerPool:
         """Guards everything below."""
         is_portable = type(tokenizer) is PreTrainedTokenizerFast  # another class may tokenise with code of its own
         self._size_max = min(cores, WORKERS_MAX) if is_portable else 0
-        self._workers: list[_Worker] = []
-        self._idle: list[_Worker] = []
+        self._workers: list[_TokenizerProcess] = []
+        self._idle: list[_TokenizerProcess] = []
         self._settings = b""
         self._characters = 0
         self._failures = 0
@@ -100,7 +112,7 @@ class TokenizerPool:
         while (worker := self._borrow()) is not None:
             try:
                 encodings = worker.tokenise(texts, offsets=offsets)
-            except (OSError, ValueError, EOFError, pickle.UnpicklingError):
+            except (OSError, ValueError, EOFError):
                 self._discard(worker)
                 continue
             with self._changed:
@@ -119,7 +131,7 @@ class TokenizerPool:
         for worker in workers:
             worker.close()
 
-    def _borrow(self) -> _Worker | None:
+    def _borrow(self) -> _TokenizerProcess | None:
         with self._changed:
             while not self._is_closed:
                 if self._idle:
@@ -139,16 +151,16 @@ class TokenizerPool:
             return
         if not self._settings:
             definition = self._tokenizer.backend_tokenizer.to_str()
-            self._settings = pickle.dumps((definition, self._tokenizer.split_special_tokens))
+            self._settings = _line(definition, self._tokenizer.split_special_tokens)
         try:
-            worker = _Worker(self._settings)
+            worker = _TokenizerProcess(self._settings)
         except OSError as error:
             self._count_failure(str(error))
             return
         self._workers.append(worker)
         self._idle.append(worker)
 
-    def _discard(self, worker: _Worker) -> None:
+    def _discard(self, worker: _TokenizerProcess) -> None:
         worker.close()
         with self._changed:
             self._workers.remove(worker)

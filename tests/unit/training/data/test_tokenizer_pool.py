@@ -84,13 +84,13 @@ def test_killed_workers_are_replaced_and_at_last_done_without(at_once):
 
 
 SCRIPT = """
-import os, pickle, sys
+import os, sys
 from tokenizers import Tokenizer, models
-from geo_diloco.training.data.tokenizer_pool import _Worker
+from geo_diloco.training.data.tokenizer_pool import _line, _TokenizerProcess
 
 with open(__file__ + ".runs", "a") as runs:
     runs.write("once")
-worker = _Worker(pickle.dumps((Tokenizer(models.BPE()).to_str(), False)))
+worker = _TokenizerProcess(_line(Tokenizer(models.BPE()).to_str(), False))
 worker.tokenise(["a"], offsets=False)
 if os.fork():  # like a DataLoader, the child inherits the worker's pipes
     print(worker.process.pid, flush=True)
