@@ -6,6 +6,7 @@ import ast
 import math
 import os
 import time
+from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from datetime import timedelta
@@ -14,6 +15,7 @@ from typing import Any, TypeVar, cast
 import torch
 import torch.distributed as dist
 
+from geo_diloco.common.silence import Silence
 from geo_diloco.errors import RankError
 
 T = TypeVar("T")
@@ -157,12 +159,38 @@ def open_job_store(timeout: timedelta = timedelta(minutes=30)) -> tuple[dist.Sto
     return store, rank, size
 
 
+class Pulses:
+    """Counters in a store, by which numbered processes show that they run. The methods raise RankError."""
+
+    def __init__(self, store: dist.Store) -> None:
+        self._store = dist.PrefixStore("pulses", store)
+        self._counts: dict[int, int] = {}
+        self._silences: dict[int, Silence] = defaultdict(Silence)
+
+    def beat(self, own: int) -> None:
+        with rank_failures():
+            self._store.add(str(own), 1)
+
+    def end(self, own: int) -> None:
+        with rank_failures():
+            self._store.set(str(own), "0")
+
+    def silent_s(self, other: int) -> float:
+        """Return the seconds since its last beat, or 0 before its first and after its end. Call it every second."""
+        with rank_failures():
+            count = self._store.add(str(other), 0)
+        is_silent = count > 0 and count == self._counts.get(other)
+        self._counts[other] = count
+        return self._silences[other].measure(is_silent=is_silent)
+
+
 class NodeQueues:
-    """Carries lines from the first node of a torchrun job to the others, through torchrun's store. Not collective."""
+    """Carries lines between the nodes of a torchrun job, through torchrun's store. Not collective."""
 
     def __init__(self, host: str, port: int) -> None:
         with rank_failures():
             self._store = dist.PrefixStore("geo_diloco/nodes", dist.TCPStore(host, port, is_master=False))
+        self.pulses = Pulses(self._store)
 
     def send(self, node: int, line: str) -> None:
         with rank_failures():

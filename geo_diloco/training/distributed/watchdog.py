@@ -1,7 +1,10 @@
-"""Ends a rank that is blocked in a collective with a dead rank.
+"""Ends a rank that is blocked in a collective with a rank that is dead or hangs.
 
 Gloo can miss a connection that closes in the middle of a transfer. The collective then blocks until its timeout, in
 native code, where Python runs no signal handlers.
+
+Each rank also has a pulse, which the rank before it watches. It comes from a thread, and so goes on during long steps,
+compilation and pauses.
 """
 
 from __future__ import annotations
@@ -11,21 +14,25 @@ import socket
 import sys
 import threading
 import traceback
+from contextlib import suppress
+from typing import NoReturn
 
 import psutil
 import torch.distributed as dist
 
 from geo_diloco.errors import RankError
-from geo_diloco.training.distributed.group import RESTART_ADVICE, RankGroup
+from geo_diloco.training.distributed.group import RESTART_ADVICE, Pulses, RankGroup
 
 POLL_S = 1.0
 GRACE_S = 10.0
 """Time for the collective to fail by itself."""
+SILENT_S = 120.0
+"""A rank hangs if it has had no pulse for this long. Native code that holds the GIL stops the pulse too."""
 _COLLECTIVE_MODULES = ("torch.distributed", "torch.autograd", "torch.nn.parallel", "geo_diloco.training.distributed")
 
 
 class RankWatchdog:
-    """Watches the ranks of this node's torchrun. The constructor is collective; call it on the training thread."""
+    """Watches the other ranks. The constructor is collective; call it on the training thread."""
 
     def __init__(self, group: RankGroup) -> None:
         launcher = socket.gethostname(), os.getppid(), group.rank - group.local_rank
@@ -35,9 +42,23 @@ class RankWatchdog:
         self._closed = threading.Event()
         if dist.is_torchelastic_launched():
             threading.Thread(target=self._run, name="geo_diloco watchdog", daemon=True).start()
+        self._pulse = threading.Thread(target=self._watch_pulse, args=(group,), name="geo_diloco pulse", daemon=True)
+        self._pulse.start()
 
     def close(self) -> None:
         self._closed.set()
+        self._pulse.join(POLL_S)
+
+    def _watch_pulse(self, group: RankGroup) -> None:
+        watched = (group.rank + 1) % group.size
+        with suppress(RankError, RuntimeError):  # the store has gone with its launcher
+            pulses = Pulses(group.store.clone())  # a wait of the training thread blocks that thread's connection
+            while not self._closed.is_set():
+                pulses.beat(group.rank)
+                if pulses.silent_s(watched) > SILENT_S and self._is_in_collective():
+                    _exit(f"rank {watched} has hung for {SILENT_S:.0f} s", hung_pid=self._pids.get(watched))
+                self._closed.wait(POLL_S)
+            pulses.end(group.rank)
 
     def _run(self) -> None:
         blocked_s = 0.0
@@ -45,14 +66,20 @@ class RankWatchdog:
             dead = [rank for rank, pid in self._pids.items() if not psutil.pid_exists(pid)]
             blocked_s = blocked_s + POLL_S if dead and self._is_in_collective() else 0.0
             if blocked_s >= GRACE_S:
-                text = f"rank {dead[0]} has exited during a collective; see its output. {RESTART_ADVICE}"
-                try:
-                    os.write(2, f"error {RankError.code}: {text}\n".encode())
-                finally:
-                    os._exit(RankError.exit_status)
+                _exit(f"rank {dead[0]} has exited during a collective; see its output")
 
     def _is_in_collective(self) -> bool:
         """Return whether this rank is in a collective. If not, it may outlive the others, for example to export."""
         top = sys._current_frames().get(self._training_thread)
         names = [frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_stack(top)] if top else []
         return any(name.startswith(_COLLECTIVE_MODULES) and ".elastic" not in name for name in names)
+
+
+def _exit(problem: str, *, hung_pid: int | None = None) -> NoReturn:
+    """A rank of this node that hangs is killed too, since it would ignore its launcher's SIGTERM."""
+    try:
+        os.write(2, f"error {RankError.code}: {problem}. {RESTART_ADVICE}\n".encode())
+        if hung_pid is not None and dist.is_torchelastic_launched():
+            psutil.Process(hung_pid).kill()
+    finally:
+        os._exit(RankError.exit_status)

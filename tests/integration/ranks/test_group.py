@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 import signal
+from contextlib import suppress
+from datetime import timedelta
 from unittest.mock import patch
 
 import pytest
@@ -52,6 +54,31 @@ def wait_for_a_dead_rank() -> None:
         dist.new_group(backend="gloo")  # always blocks, whereas a broken transfer sometimes fails
     group.store.wait(["ready"])
     os.kill(os.getpid(), signal.SIGKILL)
+
+
+def wait_for_a_slow_and_then_stopped_rank(rank: int) -> None:
+    watchdog.SILENT_S = 3.0
+    watchdog.POLL_S = 0.1
+    group = RankGroup.connect()
+    watchdog.RankWatchdog(group)
+    if group.rank == rank:
+        with suppress(RuntimeError):  # a long call of native code, which also occupies the store's connection
+            group.store.wait(["nothing"], timedelta(seconds=2 * watchdog.SILENT_S))
+    group.barrier()
+    print("the long step is over", flush=True)
+    if group.rank == rank:
+        os.kill(os.getpid(), signal.SIGSTOP)
+    group.barrier()
+
+
+@pytest.mark.parametrize("rank", [0, 1])
+def test_a_stopped_rank_ends_the_job_and_a_slow_one_does_not(rank: int) -> None:
+    code = f"from {__name__} import wait_for_a_slow_and_then_stopped_rank as f; f({rank})"
+    with Torchrun("--no-python", PYTHON, "-c", code) as job:
+        assert job.wait() != 0
+        assert job.output.count("the long step is over") == 2
+        assert f"error GD-211: rank {rank} has hung" in job.output
+        assert "forcefully" not in job.output
 
 
 def test_a_rank_blocked_in_native_code_reports_the_dead_one() -> None:
