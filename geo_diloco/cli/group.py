@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import sys
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Annotated, Any
@@ -221,7 +222,14 @@ def leave(
         answer("Its owner is away, and will see this machine as offline until `geo-diloco group remove` names it.")
 
 
-def join_group(invite: GroupInvite, settings: PeerConfig, for_runs: Mapping[str, object], *, at_login: bool) -> None:
+def join_group(
+    invite: GroupInvite,
+    settings: PeerConfig,
+    for_runs: Mapping[str, object],
+    *,
+    at_login: bool,
+    exit_with_run: bool = False,
+) -> None:
     """`for_runs` has the values of those flags of `join` that are no settings, and that a member cannot use."""
     from geo_diloco.common.observability import printable
     from geo_diloco.groups.member import serve_group
@@ -240,6 +248,8 @@ def join_group(invite: GroupInvite, settings: PeerConfig, for_runs: Mapping[str,
     given = {**for_runs, **{flag_of(name): getattr(settings, name) for name in _NOT_FOR_MEMBERS}}
     if flag := next((flag for flag, value in given.items() if value), None):
         raise ConfigError(f"{flag} needs the invite of a single run, and this is a group's; leave it out")
+    if at_login and exit_with_run:
+        raise ConfigError("--at-login serves run after run, and --exit-with-run only one; leave one of them out")
     if settings.data_dir is not None:  # a login, or another node, has another working folder
         settings = settings.model_copy(update={"data_dir": settings.data_dir.absolute()})
     membership = MemberFolder(invite, settings.run_dir)
@@ -255,5 +265,6 @@ def join_group(invite: GroupInvite, settings: PeerConfig, for_runs: Mapping[str,
         follow_first_node(node, membership, tell)
         return
     if launched is not None:
-        wait_for_earlier_job(membership, tell)
-    serve_group(membership, settings, tell, at_login=at_login, node=node)
+        wait_for_earlier_job(membership, settings, tell)
+    is_job = launched is not None or "SLURM_JOB_ID" in os.environ
+    serve_group(membership, settings, tell, at_login=at_login, node=node, is_job=is_job, exits_with_run=exit_with_run)

@@ -40,6 +40,10 @@ def join(
     at_login: Annotated[bool, typer.Option("--at-login", help="For a group: also start at every login.")] = False,
     dashboard: DashboardFlag = False,
     dashboard_listen: DashboardListen = None,
+    exit_with_run: Annotated[
+        bool,
+        typer.Option("--exit-with-run", help="For a group: exit when its run ends, or after 30 minutes without one."),
+    ] = False,
     **flags: Any,
 ) -> None:
     """Lend this machine to a group, run after run, or train in one run until it is finished.
@@ -57,7 +61,9 @@ def join(
         from geo_diloco.cli.group import join_group
 
         for_runs = {"--no-train": no_train, "--dashboard": dashboard or dashboard_listen}
-        join_group(group, peer_config(flags.pop("config"), **flags), for_runs, at_login=at_login)
+        join_group(
+            group, peer_config(flags.pop("config"), **flags), for_runs, at_login=at_login, exit_with_run=exit_with_run
+        )
         return
     parsed = Invite.parse(text)
     if at_login:

@@ -11,6 +11,7 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing, suppress
 from typing import Any
 
+from geo_diloco.common.silence import Silence
 from geo_diloco.config import PeerConfig
 from geo_diloco.config.hours import Hours
 from geo_diloco.config.peer import LIMIT_MIN
@@ -18,6 +19,7 @@ from geo_diloco.errors import (
     ConfigError,
     ConsentError,
     DataError,
+    DirectoryError,
     DiskShortageError,
     GeoDilocoError,
     LayoutError,
@@ -27,6 +29,7 @@ from geo_diloco.errors import (
     RunDirError,
     UserError,
 )
+from geo_diloco.groups.attempts import Attempts, checkpoints_in
 from geo_diloco.groups.client import GroupClient, ask_standbys
 from geo_diloco.groups.folder import SHORT_ID
 from geo_diloco.groups.membership import ABANDONED_S, MemberFolder, OngoingRun
@@ -55,11 +58,12 @@ ABSENT_S = 120.0
 LINGER_S = 60.0
 """How long a standby serves a finished run to the other members, if the owner does not ask for it."""
 ATTEMPTS = 3
-"""How often a learner may crash in one run, before the member skips it."""
+"""How often a learner may crash in a row, before the owner is told."""
+NO_RUN_S = 1800.0
+"""How long a member with `--exit-with-run` waits for a run. Its run may have ended while its job was in the queue."""
 DISK_EVERY_S = 5.0
 TICK_S = 0.1
 _HAS_RUN = (GroupStage.GATHERING, GroupStage.TRAINING)
-_FINAL_FAILURES = (UserError, RefusedError, LayoutError)
 _TOLD_TO_OWNER: dict[type, str] = {
     DiskShortageError: "it needs more disk space than this machine has free, or than its --max-disk allows",
     ResourceError: "it needs more memory than this machine has free, or than its --max-memory allows",
@@ -79,9 +83,23 @@ class GroupMember:
     """Follows announcements with one run at a time."""
 
     def __init__(
-        self, membership: MemberFolder, config: PeerConfig, say: Callable[[str], None], node: TorchrunNode | None = None
+        self,
+        membership: MemberFolder,
+        config: PeerConfig,
+        say: Callable[[str], None],
+        node: TorchrunNode | None = None,
+        *,
+        is_job: bool = False,
+        exits_with_run: bool = False,
     ) -> None:
-        """With `node`, the ranks of its job are this member's learner."""
+        """With `node`, the ranks of its job are this member's learner. A job fails where others skip a run."""
+        self._is_job = is_job or exits_with_run
+        self._exits_with_run = exits_with_run
+        self._has_finished = False
+        """Whether `_run` has ended during this member's life."""
+        self._without_run = Silence()
+        self.failure: GeoDilocoError | None = None
+        """Why its job cannot go on."""
         self._membership = membership
         self._given = config
         limits = volunteer_limits(config, membership.disk_space())
@@ -102,7 +120,7 @@ class GroupMember:
         self._disk_checked_at = -DISK_EVERY_S
         self._kept = membership.reported_runs()
         self._run = self._ongoing.announcement.run if self._ongoing else ""
-        self._crashes = 0
+        self._attempts = Attempts(is_job=self._is_job)
         self._is_done = self._has_seen_end
         """Whether this member has finished or skipped `_run`."""
         self._why_skipped = ""
@@ -129,6 +147,10 @@ class GroupMember:
         return self._ongoing is not None and self._ongoing.has_seen_end
 
     @property
+    def _is_in_run(self) -> bool:
+        return self._announced is not None and self._announced.stage in _HAS_RUN and not self._is_done
+
+    @property
     def _keeps_run(self) -> bool:
         """Whether a standby's state is here of this member's run, or of the one that it is about to turn to."""
         announced_run = self._announced.run if self._announced else ""
@@ -148,10 +170,12 @@ class GroupMember:
         }
 
     def _state(self) -> tuple[MemberState, str]:
-        if self._learner is not None and self._learner.run:
+        if self._learner is not None and self._learner.run and not self._why_skipped:
             return self._learner.state, ""
         if why := self._why_resting():
             return MemberState.RESTING, why
+        if self._attempts.failures and self._is_in_run and not self._why_skipped:
+            return MemberState.LOADING, ""
         return MemberState.SKIPPED if self._why_skipped else MemberState.IDLE, self._why_skipped
 
     # ---- news
@@ -228,6 +252,30 @@ class GroupMember:
             self._steer_learner(announced)
             self._steer_standby()
         self._look_after_disk()
+        if self._node is not None and (lost := self._node.lost_node()):
+            self._end_job(lost)
+        if self._exits_with_run and not self.is_leaving:
+            self._leave_after_run()
+
+    def _leave_after_run(self) -> None:
+        stage = self._announced.stage if self._announced else GroupStage.CLOSED
+        is_over = self._has_finished or stage == GroupStage.FINISHED
+        holds_model = self._membership.is_awaited(self._run)
+        is_needed = self.is_busy or (holds_model and not self._is_owner_away)
+        has_no_work = not self.is_busy and (is_over or stage == GroupStage.CLOSED)
+        has_waited = self._without_run.measure(is_silent=has_no_work) > NO_RUN_S
+        if is_over and (has_waited or not is_needed):
+            self.is_leaving = True
+            sequel = f"; for the owner to collect the model, join again with --run-dir {self._membership.root}"
+            self.tell(f"exiting, since the run has ended{sequel if holds_model else ''}")
+        elif has_waited:
+            problem = f"--exit-with-run: {self._membership.invite.name} has had no run for {NO_RUN_S / 60:.0f} minutes"
+            self._end_job(DirectoryError(problem, remedy="join again once its owner has started one"))
+
+    def _end_job(self, failure: GeoDilocoError) -> None:
+        if not self.is_leaving:
+            self.failure = failure
+            self.is_leaving = True
 
     def close(self) -> None:
         try:
@@ -250,7 +298,8 @@ class GroupMember:
                 self._skip("it needs a newer release of geo-diloco on this machine")
 
     def _try_again(self) -> None:
-        self._crashes = 0
+        self._attempts = Attempts(is_job=self._is_job)
+        self._has_finished = False
         self._is_done = False
         self._why_skipped = ""
         self._standby.forget_failures()
@@ -269,7 +318,7 @@ class GroupMember:
         if announced is None:
             return f"nobody of the run has answered for {ABSENT_S:.0f} s, so check this machine's connection"
         if announced.stage == GroupStage.PREPARING:
-            return "" if self._learner is not None or not self._crashes else "its learner has failed"
+            return "" if self._learner is not None or not self._attempts.failures else "its learner has failed"
         return "" if announced.stage in _HAS_RUN and not self._is_done else "the owner has stopped the run"
 
     def _stop_learner(self, why: str) -> None:
@@ -284,6 +333,8 @@ class GroupMember:
         assert announced is not None
         config = self._learner_config(announced)
         if self._learner is None:
+            if not self._attempts.is_due:
+                return
             self._learner = start_learners(config, self._say, self._node)
         learner = self._learner
         if learner.config != config:
@@ -302,6 +353,8 @@ class GroupMember:
             )
             learner.join(self._run, order)
             self.tell(f"{announced.title}: loading")
+        if learner.is_ready:
+            self._why_skipped = ""
         if announced.stage == GroupStage.TRAINING:
             learner.begin()
         if learner.state == MemberState.TRAINING:
@@ -358,37 +411,49 @@ class GroupMember:
     def _take_outcome(self, learner: PeerProcess, outcome: LearnerOutcome) -> None:
         has_ended = self._announced is not None and self._announced.stage == GroupStage.FINISHED
         if not learner.run:
-            self._crashes += outcome.failure is not None
+            if outcome.failure is not None:
+                self._take_failure(outcome.failure)
         elif outcome.is_finished or has_ended:
             self._finish()
-            self.tell(f"finished, with {outcome.tokens:,} tokens from this machine; waiting for the next run")
-        elif learner.is_leaving:
+            sequel = "" if self._exits_with_run else "; waiting for the next run"
+            self.tell(f"finished, with {outcome.tokens:,} tokens from this machine{sequel}")
+        elif learner.is_leaving or self.is_leaving:
+            why = self._why_stopping if learner.is_leaving else "this member is leaving"
             merged = f"; the run has {outcome.tokens:,} tokens from this machine" if outcome.tokens else ""
-            self.tell(f"stopped training: {self._why_stopping}{merged}")
-        elif outcome.failure is None:
+            self.tell(f"stopped training: {why}{merged}")
+        elif outcome.failure is None and not self._is_job:
             self._skip("its learner was told to leave")
         else:
-            self._take_failure(outcome.failure)
+            self._take_failure(outcome.failure or GeoDilocoError("a signal has stopped its learner"))
 
     def _finish(self) -> None:
+        self._has_finished = True
         self._is_done = True
         if self._ongoing is not None:
             self._set_ongoing(self._ongoing.model_copy(update={"has_seen_end": True}))
         self._remove_files()
 
     def _take_failure(self, failure: GeoDilocoError) -> None:
-        self._crashes += 1
-        if isinstance(failure, _FINAL_FAILURES) or self._crashes >= ATTEMPTS:
-            self._skip(_reason_for_owner(failure), in_full=f"{failure} ({failure.code})")
-        else:
-            self.tell(f"{failure}; trying again")
+        wait_s = self._attempts.fail(failure, self._membership.run_folder(self._run))
+        if wait_s is None:
+            self._skip(_reason_for_owner(failure), failure)
+            return
+        if isinstance(failure, UserError) or self._attempts.failures >= ATTEMPTS:
+            self._why_skipped = f"{_reason_for_owner(failure)}; it keeps trying while the run lasts"
+        self.tell(f"{failure} ({failure.code}); trying again in {wait_s:.0f} s")
 
-    def _skip(self, why: str, *, in_full: str = "") -> None:
-        """The owner is told `why`. `in_full` stays on this machine."""
+    def _skip(self, why: str, failure: GeoDilocoError | None = None) -> None:
+        """The owner is told `why`. The failure's message stays on this machine."""
         self._is_done = True
         self._why_skipped = why
-        self._remove_files()
-        self.tell(f"skipping this run: {in_full or why}")
+        if not checkpoints_in(self._membership.run_folder(self._run)):
+            self._remove_files()
+        if self._is_job:
+            self.tell("this job cannot go on with the run, so it exits")
+            self._end_job(failure or RefusedError(f"this job cannot train the run: {why}"))
+        else:
+            in_full = f"{failure} ({failure.code})" if failure else why
+            self.tell(f"skipping this run: {in_full}")
 
     def _remove_files(self) -> None:
         self._membership.remove_runs(keep=self._standby.run)
@@ -410,8 +475,8 @@ class GroupMember:
 
     def _make_room(self, announced: Announcement | None) -> None:
         is_learning = self._learner is not None and bool(self._learner.run)
-        self._membership.remove_old_runs(keep=self._run if is_learning or self._standby.run else "")
-        is_in_run = announced is not None and announced.stage in _HAS_RUN and not self._is_done
+        is_in_run = self._is_in_run
+        self._membership.remove_old_runs(keep=self._run if is_learning or is_in_run or self._standby.run else "")
         with suppress(OSError):
             self._membership.limit_disk(self._given.max_disk, announced.bases if announced and is_in_run else {})
 
@@ -438,12 +503,17 @@ def serve_group(
     *,
     at_login: bool,
     node: TorchrunNode | None = None,
+    is_job: bool = False,
+    exits_with_run: bool = False,
 ) -> None:
-    """Be a member until a signal or `geo-diloco leave` arrives. Raises RefusedError if the owner has removed it."""
+    """Be a member until a signal or `geo-diloco leave` arrives.
+
+    Raises RefusedError if the owner has removed it, and in a job the error after which that cannot go on.
+    """
     if is_held(membership.root):
         remedy = "stop it with `geo-diloco leave`, or give a second member its own --run-dir"
         raise RunDirError(f"this machine already serves {membership.invite.name}, in {membership.root}", remedy=remedy)
-    member = GroupMember(membership, config, say, node)
+    member = GroupMember(membership, config, say, node, is_job=is_job, exits_with_run=exits_with_run)
     with ExitStack() as stack:
         commands = stack.enter_context(ExitStack())  # `geo-diloco leave` returns when this closes
         folder = hold(membership.root)
@@ -452,8 +522,9 @@ def serve_group(
         device, has_gpu = _describe_device(config, say)
         if node is not None:
             device = f"{node.world_size} x {device}"
-            stack.callback(node.tell_others, do="stop")
-        stack.enter_context(StopSignals(lambda name: setattr(member, "is_leaving", True)))
+            stack.push(lambda kind, error, trace: node.dismiss_others(has_failed=error is not None))
+        signals = stack.enter_context(StopSignals(lambda name: setattr(member, "is_leaving", True)))
+        signals.has_deadline = config.leave_within > 0
         with suppress(OSError, ConfigError):
             server = CommandServer(membership.invite.group, lambda request: _obey(member, membership, request))
             commands.enter_context(closing(server))
@@ -474,6 +545,8 @@ def serve_group(
                 "another member was, or the group is full",
                 remedy="ask the owner for the current invite",
             )
+        if member.failure is not None:
+            raise member.failure
 
 
 def _describe_device(config: PeerConfig, say: Callable[[str], None]) -> tuple[str, bool]:

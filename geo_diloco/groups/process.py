@@ -14,8 +14,11 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import IO, Any, Literal
 
+import psutil
+
 from geo_diloco import errors
 from geo_diloco.common.machine_settings import NO_HOST
+from geo_diloco.common.silence import Silence
 from geo_diloco.config import PeerConfig
 from geo_diloco.errors import GeoDilocoError
 from geo_diloco.runtime.wire.group import MemberState
@@ -24,7 +27,9 @@ from geo_diloco.training.lifecycle.spinning import spin_settings
 
 PROGRAM = "geo_diloco.groups.learner"
 LEAVE_S = 90.0
-"""How long a learner may take to hand in its work and save, before it is killed."""
+"""How long a learner may take to hand in its work and save, before it is killed, unless `--leave-within` says."""
+STOPPED_S = 30.0
+"""A process that stays suspended for this long while its parent runs is killed."""
 LINE_BYTES_MAX = 1 << 14
 POLL_S = 0.05
 
@@ -75,6 +80,8 @@ class PeerProcess:
         self._is_ready = False
         self._outcome: LearnerOutcome | None = None
         self._kill_at: float | None = None
+        self._leave_s = config.leave_within or LEAVE_S
+        self._stopped = Silence()
         command = [sys.executable, "-P", "-m", PROGRAM, *([role] if role else ())]
         pipe = subprocess.PIPE
         environment = {**os.environ, **spin_settings(), **(variables or {})}
@@ -100,6 +107,7 @@ class PeerProcess:
 
     def join(self, run: str, order: JoinOrder) -> None:
         self.run = run
+        self._leave_s = order.settings.get("leave_within") or self._leave_s
         self._send(asdict(order) | {"run_dir": str(order.run_dir)})
 
     def begin(self) -> None:
@@ -114,15 +122,18 @@ class PeerProcess:
 
     def leave(self) -> None:
         if self._kill_at is None:
-            self._kill_at = time.monotonic() + (LEAVE_S if self.run else 0.0)
+            self._kill_at = time.monotonic() + (self._leave_s if self.run else 0.0)
             with suppress(OSError):
                 self._stdin.close()
 
     def poll(self) -> LearnerOutcome | None:
-        """Return how the process ended, or None while it runs. Kill it if it is late in leaving."""
+        """Return how the process ended, or None while it runs. Kill it if it hangs, or is late in leaving."""
         if self._kill_at is not None and time.monotonic() >= self._kill_at:
             self._process.kill()
         status = self._process.poll()
+        if status is None and self._stopped.measure(is_silent=self._is_stopped()) > STOPPED_S:
+            self._outcome = LearnerOutcome(failure=GeoDilocoError(f"its process has hung for {STOPPED_S:.0f} s"))
+            self._process.kill()
         if status is None or self._readers[0].is_alive():
             return None
         self._readers[1].join(1.0)
@@ -149,6 +160,11 @@ class PeerProcess:
     def kill(self) -> None:
         self._process.kill()
 
+    def _is_stopped(self) -> bool:
+        with suppress(psutil.Error):
+            return bool(psutil.Process(self._process.pid).status() == psutil.STATUS_STOPPED)
+        return False
+
     @property
     def _stdin(self) -> IO[bytes]:
         assert self._process.stdin is not None
@@ -172,9 +188,15 @@ class PeerProcess:
             self.device = event["name"], event["has_gpu"]
             self._gpus = event.get("gpus", [])
         elif "kind" in event:
-            self._outcome = LearnerOutcome(failure=getattr(errors, event["kind"])(event["problem"]))
+            self._outcome = LearnerOutcome(failure=failure_from(event))
         else:
             self._outcome = LearnerOutcome(is_finished=event["is_finished"], tokens=event.get("tokens", 0))
+
+
+def failure_from(report: Mapping[str, Any]) -> GeoDilocoError:
+    """Rebuild the error of another process."""
+    failure: GeoDilocoError = getattr(errors, report["kind"])(report["problem"])
+    return failure
 
 
 def _read_lines(pipe: IO[bytes] | None, take: Callable[[bytes], None]) -> threading.Thread:

@@ -5,10 +5,13 @@ from __future__ import annotations
 import _thread
 import json
 import os
+import secrets
 import signal
 import threading
 import time
+from collections import defaultdict
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from functools import cached_property
 from pathlib import Path
@@ -17,9 +20,10 @@ from typing import TYPE_CHECKING, Any
 from geo_diloco.config import PeerConfig, peer_config_from
 from geo_diloco.config.peer import LIMIT_MIN
 from geo_diloco.config.quantities import RATE_MIN
-from geo_diloco.errors import ConfigError
+from geo_diloco.errors import ConfigError, RankError
+from geo_diloco.groups.attempts import Attempts
 from geo_diloco.groups.membership import MemberFolder
-from geo_diloco.groups.process import LEAVE_S, JoinOrder, LearnerOutcome, PeerProcess
+from geo_diloco.groups.process import LEAVE_S, JoinOrder, LearnerOutcome, PeerProcess, failure_from
 from geo_diloco.node.api.signals import StopSignals
 from geo_diloco.node.control.volunteer import volunteer_limits
 from geo_diloco.node.folder.rundir import RunDir, is_held, wait_until_free
@@ -30,6 +34,8 @@ if TYPE_CHECKING:
 
 STRAGGLER_S = 10.0
 """How long ranks may outlive the first of them that has ended."""
+NODE_SILENT_S = 120.0
+"""A job ends if one of its nodes has shown no sign of life for this long."""
 POLL_S = 0.1
 LAUNCHER_POLL_S = 1.0
 _SHARED_LIMITS = {"threads": 1, "max_memory": LIMIT_MIN, "max_up": RATE_MIN, "max_down": RATE_MIN}
@@ -47,10 +53,15 @@ class GpuLearners(PeerProcess):
         self._has_joined = False
         self._others: list[PeerProcess] | None = None
         self._other_tokens = 0
+        self._attempts: dict[str, Attempts] = defaultdict(Attempts)
+        """Those of the further GPUs that have failed. Nobody waits for these to be ready."""
+        self._failed: list[PeerConfig] = []
+        """The settings of the learners that wait for their next attempt."""
 
     @property
     def is_ready(self) -> bool:
-        return super().is_ready and all(each.is_ready for each in self._others or ())
+        awaited = [each for each in self._others or () if each.config.device not in self._attempts]
+        return super().is_ready and all(each.is_ready for each in awaited)
 
     def join(self, run: str, order: JoinOrder) -> None:
         self.run = run
@@ -93,6 +104,9 @@ class GpuLearners(PeerProcess):
         if self._order is None:
             return
         order = self._order
+        for config in [each for each in self._failed if self._attempts[each.device].is_due]:
+            self._failed.remove(config)
+            self._others.append(PeerProcess(config, self._on_output))
         if not self._has_joined:
             self._has_joined = True
             shares = _shares(self.config, order, len(gpus), linked_bytes=order.base_bytes)
@@ -102,7 +116,7 @@ class GpuLearners(PeerProcess):
             if not each.run:
                 linked_bytes = min(order.base_bytes, used_bytes(RunDir(order.run_dir).assets))  # the owner may lie
                 settings = order.settings | _shares(self.config, order, len(gpus), linked_bytes=linked_bytes)
-                folder = order.run_dir / each.config.device.replace(":", "-")
+                folder = _card_folder(order, each.config.device)
                 each.join(self.run, replace(order, run_dir=folder, keeps_bases=False, settings=settings))
             if self.has_begun:
                 each.begin()
@@ -111,8 +125,20 @@ class GpuLearners(PeerProcess):
         assert self._others is not None
         self._others.remove(learner)
         self._other_tokens += outcome.tokens
-        if outcome.failure is not None:
-            self._on_output(f"{learner.config.device} does not train in this run: {outcome.failure}")
+        if outcome.failure is None or learner.is_leaving:
+            return
+        device = learner.config.device
+        order = self._order
+        wait_s = self._attempts[device].fail(outcome.failure, _card_folder(order, device)) if order else 0.0
+        if wait_s is None:
+            self._on_output(f"{device} does not train in this run: {outcome.failure}")
+        else:
+            self._failed.append(learner.config)
+            self._on_output(f"{device}: {outcome.failure}; trying again in {wait_s:.0f} s")
+
+
+def _card_folder(order: JoinOrder, device: str) -> Path:
+    return order.run_dir / device.replace(":", "-")
 
 
 def _shares(config: PeerConfig, order: JoinOrder, count: int, *, linked_bytes: int) -> dict[str, int]:
@@ -161,8 +187,31 @@ class TorchrunNode:
 
     def tell_others(self, **order: Any) -> None:
         """Do nothing unless this is the first node."""
-        for node in range(1, self.count) if self.index == 0 else ():
-            self.queues.send(node, json.dumps(order))
+        with suppress(RankError):  # `lost_node` reports it, and this node's ranks must still get their orders
+            for node in self._followers:
+                self.queues.send(node, json.dumps(order))
+
+    def dismiss_others(self, *, has_failed: bool) -> None:
+        self.tell_others(do="stop", has_failed=has_failed)
+
+    def take_messages(self) -> list[dict[str, Any]]:
+        """Return the first node's orders, or on that node the failures of the others. Raises RankError."""
+        return [json.loads(line) for line in iter(lambda: self.queues.receive(self.index), None)]
+
+    def lost_node(self) -> RankError | None:
+        """Return an error if another node has gone, which only the launcher can bring back. Call it often."""
+        try:
+            lost = [node for node in self._followers if self.queues.pulses.silent_s(node) > NODE_SILENT_S]
+        except RankError as error:
+            return error
+        if not lost:
+            return None
+        problem = f"node {lost[0]} of this job has not answered for {NODE_SILENT_S:.0f} s"
+        return RankError(problem, remedy="start the job again, to resume from its checkpoint")
+
+    @property
+    def _followers(self) -> range:
+        return range(1, self.count if self.index == 0 else 0)
 
     @cached_property
     def queues(self) -> NodeQueues:
@@ -174,7 +223,8 @@ class TorchrunNode:
 class RankLearners(PeerProcess):
     """This node's ranks of one learner. Those of the first node also steer the other nodes'."""
 
-    def __init__(self, config: PeerConfig, on_output: Callable[[str], None], node: TorchrunNode) -> None:
+    def __init__(self, config: PeerConfig, on_output: Callable[[str], None], node: TorchrunNode, start: str) -> None:
+        """`start` is the same on all nodes, and tells these ranks from earlier ones."""
         super().__init__(config, on_output, variables=node.variables(0))
         self._node = node
         self._others = [
@@ -182,7 +232,8 @@ class RankLearners(PeerProcess):
         ]
         self._give_up_at: float | None = None
         self._first_failure: LearnerOutcome | None = None
-        node.tell_others(do="start", settings=config.model_dump(mode="json", exclude_unset=True))
+        self._start = start
+        node.tell_others(do="start", start=start, settings=config.model_dump(mode="json", exclude_unset=True))
 
     def join(self, run: str, order: JoinOrder) -> None:
         self._node.tell_others(do="join", run=run, order=asdict(order) | {"run_dir": ""})
@@ -212,7 +263,10 @@ class RankLearners(PeerProcess):
     def poll(self) -> LearnerOutcome | None:
         """Return once all have ended, with the first failure or else the first rank's outcome."""
         outcomes = [super().poll(), *(each.poll() for each in self._others)]
-        self._first_failure = self._first_failure or next((each for each in outcomes if each and each.failure), None)
+        if self._first_failure is None:
+            self._first_failure = next((each for each in outcomes if each and each.failure), None)
+            with suppress(RankError):  # `lost_node` reports it
+                self._share_failure()
         if None not in outcomes:
             return self._first_failure or outcomes[0]
         if self._first_failure or outcomes[0]:  # the others may wait for it in a collective call
@@ -220,6 +274,18 @@ class RankLearners(PeerProcess):
         if self._give_up_at and time.monotonic() > self._give_up_at:
             self.kill()
         return None
+
+    def _share_failure(self) -> None:
+        """Bring a failure to the first node, whose ranks may be waiting for one that never connected."""
+        node = self._node
+        failure = self._first_failure.failure if self._first_failure else None
+        if node.index > 0 and failure is not None:
+            report = {"start": self._start, "kind": type(failure).__name__, "problem": f"node {node.index}: {failure}"}
+            node.queues.send(0, json.dumps(report))
+        elif node.index == 0 and node.count > 1:
+            reports = [each for each in node.take_messages() if each["start"] == self._start]
+            if reports and (failure is None or isinstance(failure, RankError)):
+                self._first_failure = LearnerOutcome(failure=failure_from(reports[0]))
 
 
 def leave_with_torchrun() -> None:
@@ -234,16 +300,19 @@ def leave_with_torchrun() -> None:
     threading.Thread(target=watch, name="geo_diloco launcher", daemon=True).start()
 
 
-def wait_for_earlier_job(membership: MemberFolder, say: Callable[[str], None]) -> None:
+def wait_for_earlier_job(membership: MemberFolder, config: PeerConfig, say: Callable[[str], None]) -> None:
     """A scheduler restarts a killed torchrun at once, while the member of that job is still leaving."""
     if is_held(membership.root):
-        say(f"waiting up to {LEAVE_S:.0f} s for this machine's earlier member of {membership.invite.name} to leave")
-        wait_until_free([membership.root], LEAVE_S, lambda: None)
+        leave_s = max(LEAVE_S, config.leave_within)
+        say(f"waiting up to {leave_s:.0f} s for this machine's earlier member of {membership.invite.name} to leave")
+        wait_until_free([membership.root], leave_s, lambda: None)
 
 
 def start_learners(config: PeerConfig, on_output: Callable[[str], None], node: TorchrunNode | None) -> PeerProcess:
     """`node` is None unless the ranks of a torchrun job are to be one learner."""
-    return GpuLearners(config, on_output) if node is None else RankLearners(config, on_output, node)
+    return (
+        GpuLearners(config, on_output) if node is None else RankLearners(config, on_output, node, secrets.token_hex())
+    )
 
 
 def node_of_one_learner(config: PeerConfig, node: TorchrunNode | None) -> TorchrunNode | None:
@@ -259,26 +328,41 @@ def node_of_one_learner(config: PeerConfig, node: TorchrunNode | None) -> Torchr
 
 
 def follow_first_node(node: TorchrunNode, membership: MemberFolder, say: Callable[[str], None]) -> None:
-    """Lend this node's ranks to the member on the job's first node, until that one leaves or a signal arrives."""
+    """Lend this node's ranks to the member on the job's first node, until that one leaves or a signal arrives.
+
+    Raises RankError if that member fails.
+    """
     files = MemberFolder(membership.invite, membership.root / f"node-{node.index}")
     ranks: RankLearners | None = None
     with StopSignals() as signals:
+        signals.has_deadline = True  # Slurm and torchrun both send SIGTERM, and the ranks' time to leave is limited
         try:
-            while not signals.stop_requested.is_set():
-                line = node.queues.receive(node.index)
-                if line is None:
-                    signals.stop_requested.wait(POLL_S)
-                elif (order := json.loads(line))["do"] == "stop":
-                    return
-                else:
+            orders = _after_last_stop(node.take_messages())
+            while not signals.stop_requested.wait(POLL_S):
+                node.queues.pulses.beat(node.index)
+                orders += node.take_messages()
+                while orders:
+                    order = orders.pop(0)
+                    if order.get("has_failed"):
+                        raise RankError("the member on this job's first node has failed", remedy="see its output")
+                    if order["do"] == "stop":
+                        return
                     ranks = _obey(order, ranks, node, files, say)
                 if ranks is not None and (outcome := ranks.poll()) is not None:
                     ranks = None
+                    if outcome.failure is not None:
+                        say(f"this node's learner has stopped: {outcome.failure}")
                     if outcome.is_finished:
                         files.remove_runs()
         finally:
             if ranks is not None:
                 ranks.close()
+
+
+def _after_last_stop(orders: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    """torchrun's store outlives a restart, and may hold the orders of an earlier member."""
+    ends = [index + 1 for index, order in enumerate(orders) if order["do"] == "stop"]
+    return orders[max(ends, default=0) :]
 
 
 def _obey(
@@ -292,7 +376,7 @@ def _obey(
         if ranks is not None:
             ranks.kill()
             ranks.wait()
-        return RankLearners(peer_config_from(order["settings"]), say, node)
+        return RankLearners(peer_config_from(order["settings"]), say, node, order["start"])
     if ranks is None:
         return None
     if order["do"] == "join":

@@ -151,7 +151,7 @@ COMMANDS: dict[str, list[str]] = {
             "--elector",
             "--contact",
             "--keep-contributions",
-            *("--no-train", "--name", "--at-login"),
+            *("--no-train", "--name", "--at-login", "--exit-with-run"),
             "--pace",
             "--run-dir",
             "--save-every-s",

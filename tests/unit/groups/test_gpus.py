@@ -3,6 +3,7 @@
 import json
 import subprocess
 import sys
+from contextlib import closing
 from types import SimpleNamespace
 from unittest.mock import MagicMock, Mock
 
@@ -28,7 +29,7 @@ report("device", name="", has_gpu=False, gpus=["cuda:0", "cuda:1", "cuda:2"])
 order = json.loads(input())
 settings |= order["settings"]
 if settings["device"] == "cuda:2":
-    sys.exit(report("ended", kind="ResourceError", problem="too small"))
+    sys.exit(report("ended", kind="ModelError", problem="too small"))
 report("ready")
 input()
 print(json.dumps(order | settings), file=sys.stderr, flush=True)
@@ -70,6 +71,42 @@ def test_each_gpu_gets_a_learner_and_a_share_of_the_limits(tmp_path):
     ]
 
 
+def test_a_card_that_crashes_trains_again_while_the_others_go_on(tmp_path, monkeypatch):
+    monkeypatch.setattr("geo_diloco.groups.attempts.RETRY_S", 0.0)
+    lines = []
+    with closing(GpuLearners(PeerConfig(), lines.append)) as learners:
+
+        def starts():
+            assert learners.poll() is None
+            learners.begin()
+            return sorted(json.loads(each)["run_dir"] for each in lines if each.startswith("{"))
+
+        learners.join("run", JoinOrder(invite="gd1-a", run_dir=tmp_path))
+        wait_until(lambda: len(starts()) == 2, "two cards")
+        learners._others[0].kill()
+        wait_until(lambda: len(starts()) == 3, "the card to return")
+        assert starts() == [str(tmp_path), *[str(tmp_path / "cuda-1")] * 2]
+
+
+@pytest.mark.parametrize(
+    ("own", "ordered", "limit_s"), [(0, 0, 90), (600, 0, 600), (0, 600, 600)], ids=["default", "learner", "standby"]
+)
+def test_a_process_has_the_time_of_leave_within(tmp_path, monkeypatch, own, ordered, limit_s):
+    clock = Mock(**{"monotonic.return_value": 0})
+    monkeypatch.setattr(process, "time", clock)
+    monkeypatch.setitem(globals(), "PROGRAM", "import time; time.sleep(60)")
+    peer = process.PeerProcess(PeerConfig(leave_within=own), print)
+    peer._process.kill = kill = Mock(wraps=peer._process.kill)
+    peer.join("run", JoinOrder(invite="gd1-a", run_dir=tmp_path, settings={"leave_within": ordered}))
+    peer.leave()
+    clock.monotonic.return_value = limit_s - 1
+    peer.poll()
+    assert not kill.called
+    clock.monotonic.return_value = limit_s
+    peer.wait()
+    assert kill.called
+
+
 def test_a_volunteers_gpus_share_half_of_the_memory_and_cores(tmp_path, monkeypatch):
     monkeypatch.setattr("geo_diloco.node.control.volunteer.total_memory", lambda: 60 * 10**9)
     monkeypatch.setattr("geo_diloco.node.control.volunteer.num_processors", lambda: 12)
@@ -91,8 +128,8 @@ def test_the_gpus_share_the_disk_that_the_base_leaves(tmp_path, base_mb, limits_
     ("settings", "count"), [({}, 2), ({"device": "cuda"}, 2), ({"device": "cuda:1"}, 0), ({"parallel": "fsdp"}, 0)]
 )
 def test_all_gpus_are_used_unless_one_is_named(settings, count, monkeypatch):
-    monkeypatch.setattr("geo_diloco.training.devices.accelerator_type", lambda: "cuda")
     monkeypatch.setattr("geo_diloco.node.machine.gpus.preferred_gpus", lambda: [0, 2])
+    monkeypatch.setattr("geo_diloco.training.devices.accelerator_type", lambda: "cuda")
     assert learner._gpus(PeerConfig(**settings)) == ["cuda:0", "cuda:2"][:count]
 
 

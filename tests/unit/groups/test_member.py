@@ -22,7 +22,6 @@ from geo_diloco.groups import learner as program
 from geo_diloco.groups import member as member_module
 from geo_diloco.groups import membership as membership_module
 from geo_diloco.groups.consent import check_is_built_in
-from geo_diloco.groups.member import ATTEMPTS
 from geo_diloco.groups.membership import MemberFolder
 from geo_diloco.manifest import Asset, ChatSpec, DataSpec, LoraSpec, ModelSpec, RunManifest, ScriptSpec, SourceSpec
 from geo_diloco.node.folder.bases import BASES_FOLDER, keep_bases, kept_base
@@ -72,12 +71,11 @@ def test_an_absent_owner_frees_the_memory_and_later_the_disk(bench, monkeypatch)
     assert not bench.runs()
 
 
-@pytest.mark.parametrize(("failure", "tries"), [(ResourceError("too big"), 1), (GeoDilocoError("too big"), ATTEMPTS)])
-def test_a_failing_run_is_skipped_and_the_next_is_not(bench, failure, tries):
+@pytest.mark.parametrize("failure", [ConfigError("too big"), ConsentError("too big"), RefusedError("too big")])
+def test_a_run_that_cannot_work_is_skipped_and_the_next_is_not(bench, failure):
     bench.tell(GroupStage.TRAINING)
-    while bench.end(failure=failure) != MemberState.SKIPPED:
-        assert len(bench.learners) <= tries
-    assert len(bench.learners) == tries
+    assert bench.end(failure=failure) == MemberState.SKIPPED
+    assert len(bench.learners) == 1
     assert failure.code in bench.member.report()["detail"] and "too big" in bench.said[-1]
     assert not bench.runs()
     assert bench.tell(GroupStage.TRAINING, run=2) == MemberState.TRAINING

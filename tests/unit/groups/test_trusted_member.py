@@ -334,7 +334,7 @@ def test_a_volunteers_disk_limit_grows_when_space_is_freed(start, machine):
 
 
 def test_the_ranks_of_a_machine_share_its_memory_limit(start, machine):
-    bench = start(volunteer=True, node=SimpleNamespace(local_size=4))
+    bench = start(volunteer=True, node=SimpleNamespace(local_size=4, lost_node=lambda: None))
     bench.tell(GroupStage.TRAINING, **SHARED)
     assert bench.learners[-1].config.max_memory == 2.5 * GB
 

@@ -1,0 +1,76 @@
+"""Decide whether and when a learner that has failed is started again."""
+
+from __future__ import annotations
+
+import time
+from contextlib import suppress
+from pathlib import Path
+
+from geo_diloco.common.retry import Backoff
+from geo_diloco.errors import (
+    ConfigError,
+    ConsentError,
+    GeoDilocoError,
+    InviteError,
+    LayoutError,
+    ManifestError,
+    ModelError,
+    RefusedError,
+    UserError,
+)
+from geo_diloco.node.folder.rundir import RunDir
+
+RETRY_S = 1.0
+"""The wait after a first failure. It doubles with each further one, until a checkpoint shows progress."""
+RETRY_MAX_S = 300.0
+JOB_ATTEMPTS = 12
+"""The failures in a row that end a scheduler's job. The waits between them add up to 19 minutes."""
+JOB_FIRST_ATTEMPTS = 5
+"""The same for a job that has never trained in the run, and lacks memory, disk or data."""
+_FINAL = (ConsentError, InviteError, LayoutError, ManifestError, RefusedError)
+_FINAL_AT_FIRST = (ConfigError, ModelError)
+"""For a learner that has trained in the run, these have a passing cause, such as a card that is being reset."""
+
+
+class Attempts:
+    """One learner's failures in one run."""
+
+    def __init__(self, *, is_job: bool = False) -> None:
+        """A job gives up in the end, because it holds its devices while it waits."""
+        self.failures = 0
+        """Those since the last new checkpoint."""
+        self._is_job = is_job
+        self._checkpoints: set[Path] = set()
+        self._backoff = Backoff(RETRY_S, RETRY_MAX_S, jitter=0.0)
+        self._due_at = 0.0
+
+    @property
+    def is_due(self) -> bool:
+        return time.monotonic() >= self._due_at
+
+    def fail(self, failure: GeoDilocoError, folder: Path) -> float | None:
+        """Return the seconds until the learner with this folder may start again, or None if it is given up."""
+        checkpoints = checkpoints_in(folder)
+        if checkpoints - self._checkpoints:
+            self._checkpoints = checkpoints
+            self.failures = 0
+            self._backoff.reset()
+        self.failures += 1
+        if self._is_final(failure):
+            return None
+        wait_s = self._backoff.next_s()
+        self._due_at = time.monotonic() + wait_s
+        return wait_s
+
+    def _is_final(self, failure: GeoDilocoError) -> bool:
+        is_unsuited = not self._checkpoints and isinstance(failure, UserError)
+        if isinstance(failure, _FINAL) or (is_unsuited and isinstance(failure, _FINAL_AT_FIRST)):
+            return True
+        return self._is_job and self.failures >= (JOB_FIRST_ATTEMPTS if is_unsuited else JOB_ATTEMPTS)
+
+
+def checkpoints_in(folder: Path) -> set[Path]:
+    """Return a learner's complete checkpoints. Drafts have hidden names."""
+    with suppress(OSError):
+        return set(RunDir(folder).checkpoint.glob("[!.]*"))
+    return set()
