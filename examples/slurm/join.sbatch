@@ -1,5 +1,5 @@
 #!/bin/bash
-# Usage: sbatch examples/slurm/join.sbatch INVITE_FILE [JOIN FLAGS]
+# Usage: sbatch examples/slurm/join.sbatch INVITE_FILE [JOIN FLAGS, such as --data-dir /data/corpus]
 # Submit it from a shared folder, with geo-diloco on PATH. Add --array=1-8 for eight learners.
 #SBATCH --job-name=geo-diloco
 #SBATCH --gres=gpu:1
@@ -14,9 +14,10 @@ set -u
 invite=${1:?give a file that holds the invite}
 shift
 
-# A requeued job keeps its id, so it finds its checkpoint. Keep --leave-within below the cluster's KillWait.
+# A requeued job keeps its id, so it finds its checkpoint.
+# --leave-within fits the notice of --signal. A preemption gives only the cluster's GraceTime and KillWait.
 geo-diloco join "$invite" --run-dir "geo-diloco-$SLURM_JOB_ID" \
-    --threads "${SLURM_CPUS_PER_TASK:-1}" --no-elector --leave-within 25s "$@" &
+    --threads "${SLURM_CPUS_PER_TASK:-1}" --no-elector --leave-within 110s --exit-with-run "$@" &
 learner=$!
 
 # USR1 announces the time limit. TERM means scancel or preemption, after which Slurm decides whether to requeue.

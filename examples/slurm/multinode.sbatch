@@ -1,5 +1,5 @@
 #!/bin/bash
-# Usage: sbatch examples/slurm/multinode.sbatch INVITE_FILE [JOIN FLAGS]
+# Usage: sbatch examples/slurm/multinode.sbatch INVITE_FILE [JOIN FLAGS, such as --data-dir /data/corpus]
 # One learner on all GPUs of several nodes. Submit it from a shared folder, with torchrun on PATH.
 #SBATCH --job-name=geo-diloco
 #SBATCH --nodes=2
@@ -22,12 +22,13 @@ trap 'requeue=true; scancel --signal=TERM "$SLURM_JOB_ID"' USR1
 trap 'requeue=false' TERM
 
 # This script runs on the first node. A requeued job keeps its id, so it finds its checkpoint.
-# Keep --leave-within below the cluster's KillWait and torchrun's --shutdown-timeout (30 s).
-srun --cpus-per-task "${SLURM_CPUS_PER_TASK:-1}" \
-    torchrun --nnodes "$SLURM_JOB_NUM_NODES" --nproc-per-node gpu --max-restarts 10 \
-    --rdzv-backend c10d --rdzv-id "$SLURM_JOB_ID" --rdzv-endpoint "$HOSTNAME:29400" \
+# Both limits on leaving fit the notice of --signal. A preemption gives only the cluster's GraceTime and KillWait.
+export TORCH_ELASTIC_SHUTDOWN_TIMEOUT=115
+srun --wait 120 --cpus-per-task "${SLURM_CPUS_PER_TASK:-1}" \
+    torchrun --nnodes "$SLURM_JOB_NUM_NODES" --nproc-per-node "${RANKS_PER_NODE:-gpu}" --max-restarts 10 \
+    --rdzv-backend c10d --rdzv-id "$SLURM_JOB_ID" --rdzv-endpoint "$(hostname):29400" \
     -m geo_diloco join "$invite" --parallel fsdp --threads 4 \
-    --run-dir "geo-diloco-$SLURM_JOB_ID" --no-elector --leave-within 25s "$@" &
+    --run-dir "geo-diloco-$SLURM_JOB_ID" --no-elector --leave-within 110s --exit-with-run "$@" &
 step=$!
 
 # A trapped signal interrupts `wait`.
