@@ -113,7 +113,10 @@ def _needs_lines(recipe: Recipe) -> list[str]:
     config = PeerConfig(micro_batch=cpu_micro_batch(manifest.data.sequence_length))
     founder = estimate(manifest, layout, "syncer", config)
     learner = estimate(manifest, layout, "learner", config)
-    founder_disk = founder.disk_bytes + recipe.base_bytes + (recipe.corpus_bytes if _is_served(manifest) else 0)
+    in_place = sum(each.files.train_bytes for each in recipe.sources if each.files.is_token_shards)
+    founder_disk = (
+        founder.disk_bytes + recipe.base_bytes + (recipe.corpus_bytes - in_place if _is_served(manifest) else 0)
+    )
     learner_memory = learner.memory_bytes - (learner.device_bytes if recipe.on_gpu else 0)
     learner_disk = learner.disk_bytes + recipe.base_bytes
     needs = (

@@ -616,7 +616,8 @@ def _model_conflicts(manifest: RunManifest, *, founded: bool) -> Iterator[tuple[
     if manifest.script is not None:
         return
     vocabulary, positions = config.get("vocab_size"), config.get("max_position_embeddings")
-    if manifest.data.tokenizer == "bytes" and isinstance(vocabulary, int) and vocabulary < 256:
+    is_surely_text = manifest.data.source == "stdlib" and not (manifest.data.mix or manifest.data.own)
+    if is_surely_text and manifest.data.tokenizer == "bytes" and isinstance(vocabulary, int) and vocabulary < 256:
         yield "model.config.vocab_size", vocabulary, 'at least 256 with data.tokenizer = "bytes"'
     if isinstance(positions, int) and positions < manifest.data.sequence_length:
         wanted = f"at most model.config.max_position_embeddings ({positions})"

@@ -322,6 +322,9 @@ def find_files(source: str, manifest: RunManifest, folder: RunDir, log: EventLog
     if not has_descriptions(manifest):
         return list_files(source, manifest.data.parts()[part], manifest, note, released=_released_rules(manifest))
     files = list_files(source, described_source(manifest, folder.assets, part), manifest, note)
+    if manifest.data.tokenizer == "bytes" and not files.is_tokenised and _has_token_files(manifest, folder, part):
+        problem = "the run trains on token files and has no tokenizer, so this text is read as bytes"
+        log.note("data", f"{source}: {problem}; give token files like the run's", level="warning")
     path = folder.own_files(part)
     with suppress(OSError, DataError):
         first = FileList.from_bytes(path.read_bytes())
@@ -330,6 +333,12 @@ def find_files(source: str, manifest: RunManifest, folder: RunDir, log: EventLog
     with suppress(OSError):  # a full disk must not stop the learner
         atomic_write(path, files.to_bytes())
     return files
+
+
+def _has_token_files(manifest: RunManifest, folder: RunDir, part: int) -> bool:
+    if (folder.assets / _asset_name(FILES_ASSET, part)).exists():
+        return read_files(folder.assets, part).is_tokenised
+    return manifest.data.token_dtype is not None
 
 
 def _released_rules(manifest: RunManifest) -> Released:

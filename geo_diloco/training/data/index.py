@@ -109,6 +109,10 @@ class FileList(_Stored):
         return any(file.is_chat for file in self.train)
 
     @property
+    def is_tokenised(self) -> bool:
+        return all(file.format == "tokens" for file in self.train)
+
+    @property
     def is_token_shards(self) -> bool:
         """Whether all are local, uncompressed token files, from which a chunk is cheap to make."""
         is_shard = (file.format == "tokens" and is_plain(file) for file in (*self.train, *self.heldout))

@@ -25,6 +25,7 @@ from geo_diloco.manifest import DataSpec, ModelSpec, RunManifest, SyncSpec
 from geo_diloco.numerics.fragments import named_trainable
 from geo_diloco.training.chat.template import add_template_tokens
 from geo_diloco.training.chat.template_tokens import untrained_template_tokens
+from geo_diloco.training.data.sources.discovery import holds_token_files
 from geo_diloco.training.evaluation.heldout import evaluation_mode
 from geo_diloco.training.models.base_files import store_originals
 from geo_diloco.training.models.base_reader import MXFP4, find_tensors, has_mxfp4
@@ -142,8 +143,10 @@ def resolve_manifest(manifest: RunManifest, note: Note = lambda text: None) -> R
         _report_unknown_keys(spec.config, make_config(spec.config), "model.config", note)
     data = _fit_sequences(manifest.data, spec, note)
     if spec.pretrained is not None:
-        data = replace(data, tokenizer=_choose_tokenizer(data.tokenizer, spec, note))
+        data = replace(data, tokenizer=_choose_tokenizer(data, spec, note))
         spec = _fit_family(with_rows_of_adapter(spec, vocabulary_of(spec) or 0), note)
+    elif manifest.script is None:
+        _check_holds_bytes(data, spec.config.get("vocab_size") or 256)
     return _fit_skeleton(replace(manifest, model=spec, data=data))
 
 
@@ -264,19 +267,34 @@ def _report_unknown_keys(values: Mapping[str, Any], config: Any, prefix: str, no
             note(f"{prefix}.{key} is not an option of {type(config).__name__} and probably has no effect{hint}")
 
 
-def _choose_tokenizer(name: str, spec: ModelSpec, note: Note) -> str:
+def _is_tokenised(data: DataSpec) -> bool:
+    return all(map(holds_token_files, data.parts()))
+
+
+def _check_holds_bytes(data: DataSpec, size: int) -> None:
+    if data.tokenizer == "bytes" and size < 256 and not _is_tokenised(data):
+        raise ModelError(
+            f'data.tokenizer = "bytes" needs 256 tokens, and the model has {size}; name its tokenizer, or train on '
+            "token files"
+        )
+
+
+def _choose_tokenizer(data: DataSpec, spec: ModelSpec, note: Note) -> str:
+    name = data.tokenizer
     size = vocabulary_of(spec) or 256
     if name == spec.pretrained and not is_hub_name(name) and not has_tokenizer(Path(os.path.expanduser(name))):
+        if _is_tokenised(data):
+            note(f"{name} has no tokenizer. Token files need none, but samples will be unreadable")
+            return "bytes"
         if not 256 <= size <= BYTE_VOCABULARY_MAX:
             raise ModelError(
                 f"model.pretrained = {name!r} has no tokenizer for its {size:,} tokens; save the tokenizer into that "
-                'folder, or set data.tokenizer to a hub name, a folder or "bytes"'
+                'folder, or set data.tokenizer to a hub name, a folder or "bytes". Only token files need none'
             )
         note(f"{name} has no tokenizer and a vocabulary of {size}, so text is read as bytes")
         return "bytes"
-    if name == "bytes" and size < 256:
-        raise ModelError(f'data.tokenizer = "bytes" needs 256 tokens, and the model has {size}; name its tokenizer')
-    if name == "bytes" and size > BYTE_VOCABULARY_MAX:
+    _check_holds_bytes(data, size)
+    if name == "bytes" and size > BYTE_VOCABULARY_MAX and not _is_tokenised(data):
         note(
             f'data.tokenizer = "bytes" feeds raw bytes to a model with {size:,} tokens; to use its own tokenizer, set '
             f"data.tokenizer = {spec.pretrained!r}"

@@ -50,6 +50,8 @@ class Inspection:
 
     def examples(self, source: SampledSource, count: int, manifest: RunManifest) -> list[Segments]:
         """Return some examples of a source, or sequences of its text, as a run with this manifest trains on them."""
+        if source.files.is_tokenised and manifest.data.tokenizer == "bytes":
+            return [[(" ".join(map(str, each)), True)] for each in self._first_rows(source, manifest)[:count]]
         if not source.files.is_chat:
             return [[(self.encoder.decode(each), True)] for each in self._first_rows(source, manifest)[:count]]
         examples = []

@@ -289,6 +289,9 @@ def _corpus_recipe(
             manifest=manifest, parameters=parameters, corpus_bytes=STDLIB_BYTES, corpus_tokens=tokens, on_gpu=on_gpu
         )
     manifest, files = _list_sources(manifest, note, advice)
+    for each in files:
+        if not (wishes.own_data or is_remote(each.root)):
+            each.check_indexable()
     longest = wishes.sequence_length or min(CHAT_LENGTH_MAX[on_gpu], context_length(manifest.model) or 1 << 20)
     with inspect(manifest, note, files=files, length=longest) as inspected:
         is_scored = has_scored_answers(inspected, longest)
@@ -312,7 +315,7 @@ def _corpus_recipe(
     return Recipe(
         manifest=manifest,
         parameters=parameters,
-        corpus_bytes=sum(file.weight for each in files for file in each.train),
+        corpus_bytes=sum(each.train_bytes for each in files),
         corpus_tokens=tokens,
         on_gpu=on_gpu,
         sources=found.sources,

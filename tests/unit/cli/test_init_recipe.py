@@ -8,6 +8,7 @@ import re
 from dataclasses import replace
 from pathlib import Path
 
+import numpy as np
 import pytest
 from typer.testing import CliRunner
 
@@ -75,6 +76,24 @@ def test_a_run_from_scratch_is_plain_training_alone_and_fits_its_learners(flags)
     plan = fitted(rules, dict.fromkeys("abcd", 1.0), alone, is_sticky=False)
     assert (plan.merge, plan.batch_size) == ("mean", rules.adaptive.batch_size // 4)
     assert 0.3 < plan.mu < 0.5
+
+
+@pytest.mark.parametrize("vocabulary", [65, 50_304])
+def test_token_files_need_no_tokenizer_but_text_does(tmp_path, vocabulary):
+    for name in ("bare", "char"):
+        Path(name).mkdir()
+    config = json.loads(Path("tiny/config.json").read_text())
+    Path("bare/config.json").write_text(json.dumps(config | {"vocab_size": vocabulary}))
+    for name, count in (("train", 100_000), ("val", 10_000)):
+        (np.arange(count) % 65).astype("<u2").tofile(f"char/{name}.bin")
+    Path(CORPUS).rename("char/input.txt")
+    model = "--model", "bare", "--from-scratch"
+    assert init(*model, "--own-data", "--token-dtype", "uint16")[0].data.tokenizer == "bytes"
+    manifest, said = init(*model, "--data", "char")
+    assert all(each in said for each in ("char: 1 token file, 100,000 tokens", "corpus: about 200 kB", " 31 32 "))
+    assert prepare_model(manifest, tmp_path / "assets", pytest.fail)[0].data.tokenizer == "bytes"
+    with pytest.raises(UserError, match="has no tokenizer"):
+        init(*model, "--data", "char/input.txt")
 
 
 def test_sites_are_planned_by_their_gpus_and_a_budget_in_tokens():

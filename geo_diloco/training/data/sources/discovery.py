@@ -80,6 +80,20 @@ def discover(
     return Corpus(location.root, train, heldout, notes.lines())
 
 
+def holds_token_files(spec: DataSpec) -> bool:
+    """Judge by the names of its files whether one source is tokenised already. False if it can't be listed."""
+    if spec.own is not None:
+        return spec.token_dtype is not None
+    try:
+        with closing(Opener(Location(spec.source))) as opener:
+            context = Context(opener, spec, None, Notes(), None, None)
+            files, pattern = _list(context)
+            train = files if len(files) == 1 else _select(context, files, pattern)[0]
+    except DataError:
+        return False
+    return {parse_name(file.path).format for file in train} == {"tokens"}
+
+
 def _select(context: Context, files: list[DataFile], pattern: str) -> tuple[list[DataFile], list[DataFile]]:
     logs: set[str] = set()
     if context.released is None:

@@ -120,6 +120,12 @@ def test_the_scan_of_shards_finds_repeats_and_one_bad_id(tmp_path):
         Run(tmp_path / "bad", corpus)
 
 
+def test_text_in_a_run_on_token_files_without_a_tokenizer_gets_a_warning(tmp_path):
+    run = Run(tmp_path, shards(tmp_path / "corpus"))
+    run.data(data_dir=write(tmp_path / "own/a.txt").parent).open().close()
+    assert "this text is read as bytes" in run.output.getvalue()
+
+
 def test_a_source_past_the_limit_of_the_index_is_refused_before_the_scan(tmp_path, monkeypatch):
     entry = f'[{SCANNED_BYTES_MAX},{SCANNED_BYTES_MAX},"{"0" * 64}",{DECODED_BYTES_MAX}],'
     assert len(entry) * SCANNED_BYTES_MAX // CHUNK_BYTES < DECODED_BYTES_MAX - 1000

@@ -70,7 +70,8 @@ def probe(context: Context, file: DataFile) -> DataFile:
     if context.vocabulary is not None and largest >= context.vocabulary:
         raise FormatError(
             f"token id {largest} (read as {dtype.name}) is outside the model's vocabulary of {context.vocabulary}; "
-            "tokenise the corpus with the model's tokenizer, or check data.token_dtype"
+            "choose a model with a larger vocab_size, tokenise the corpus with the model's tokenizer, or check "
+            "data.token_dtype"
         )
     return file.replace(dtype=dtype.str, offset=offset, extent=count, weight=4 * count)
 
@@ -131,14 +132,16 @@ def _megatron(context: Context, file: DataFile) -> _Layout | None:
 def _bare(context: Context, file: DataFile, head: bytes) -> _Layout:
     given, evident = context.spec.token_dtype, _evident_dtype(head)
     if given is not None and evident not in (None, given):
-        raise FormatError(f"data.token_dtype is {given}, but the values are those of {evident}; correct or remove it")
+        remedy = "remove it" if evident == "uint64" else f'set it to "{evident}"'
+        raise FormatError(f"data.token_dtype is {given}, but the values are those of {evident}; {remedy}")
     if given is None:
         if evident is None:
             raise FormatError(f"no header, and the values do not show the token width; {_SET_DTYPE}")
         if evident == "uint16" and (context.vocabulary or 0) > 1 << 16:
             raise FormatError(
-                f"the values look like uint16, which cannot hold the model's {context.vocabulary} ids; "
-                f"check that the model's tokenizer wrote the file, then {_SET_DTYPE}"
+                f"another tokenizer probably wrote this file: its ids have 16 bits, and the model has "
+                f"{context.vocabulary:,} tokens; use a model with that tokenizer, or tokenise the corpus again. To "
+                'train on these ids all the same, confirm them with data.token_dtype = "uint16"'
             )
         context.notes.add(file.path, f"no header, read as {evident} tokens (see data.token_dtype)")
     return np.dtype(given or evident).newbyteorder("<"), 0, None

@@ -201,6 +201,15 @@ def test_token_width_is_not_guessed(tmp_path: Path) -> None:
             find(tmp_path / f"{name}.bin", vocabulary, token_dtype=dtype)
 
 
+@pytest.mark.parametrize(("name", "given"), [("nanogpt", None), ("nanogpt", "uint32"), ("wide", "uint16")])
+def test_a_refusal_offers_only_the_token_width_that_works(tmp_path: Path, name: str, given: str | None) -> None:
+    path = write(tmp_path, TOKENS) / f"{name}.bin"
+    with pytest.raises(DataError) as refusal:
+        find(path, 128256, token_dtype=given)
+    (offered,) = (each for each in ("uint16", "uint32") if f'"{each}"' in str(refusal.value))
+    assert contents(find(path, 128256, token_dtype=offered)) == IDS.tolist()
+
+
 BAD = {
     "broken.jsonl": (jsonl() + b'{"text": "a\n', ", line 121: not valid JSON"),
     "number.jsonl": (jsonl() + b'{"text": 5}\n', ", line 121: 'text' is 5"),
