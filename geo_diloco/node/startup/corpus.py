@@ -348,10 +348,12 @@ def _released_rules(manifest: RunManifest) -> Released:
     return "0.6" if chat.revision else "0.3"
 
 
-def check_served_corpus(manifest: RunManifest, store: AssetStore, log: EventLog, *, is_exposed: bool = False) -> None:
+def check_served_corpus(
+    manifest: RunManifest, store: AssetStore, log: EventLog, *, is_exposed: bool = False, data_dir: Path | None = None
+) -> None:
     """Announce that the founder serves the corpus, and make the chunks that it lacks from the source files.
 
-    `is_exposed` says whether other machines can reach this one.
+    `is_exposed` says whether other machines can reach this one. `data_dir` may hold token files that have moved.
     """
     indexes = _served_indexes(manifest, store.root)
     if not indexes:
@@ -373,13 +375,20 @@ def check_served_corpus(manifest: RunManifest, store: AssetStore, log: EventLog,
             continue
         try:
             files = read_files(store.root, part)
-            if files.is_token_shards:
-                _serve_shards(files, index, manifest.data, store, log)
-            else:
+            if not files.is_token_shards:
                 _rebuild(lost, files, index, manifest.data, store)
+            elif not _serve_moved(manifest, store, part, data_dir, log):
+                _serve_shards(files, index, manifest.data, store, log)
         except DataError as error:
             problem = f"{len(lost)} chunk(s) are lost and can't be rebuilt ({error})"
             log.note("data", f"{problem}; copy {store.root} from a standby or a backup", level="warning")
+
+
+def _serve_moved(manifest: RunManifest, store: AssetStore, part: int, data_dir: Path | None, log: EventLog) -> bool:
+    with suppress(DataError):
+        if source := own_sources(manifest.data, data_dir)[part]:
+            return serve_from_copy(manifest, store, part, Path(Location(source).root), log)
+    return False
 
 
 def _serve_shards(files: FileList, index: CorpusIndex, spec: DataSpec, store: AssetStore, log: EventLog) -> None:
@@ -389,8 +398,8 @@ def _serve_shards(files: FileList, index: CorpusIndex, spec: DataSpec, store: As
     try:
         origin.check()
     except DataError as error:
-        remedy = f"learners without a copy wait until the run's token files are back in {files.root}, or linked there"
-        log.note("data", f"{error}. Unless a standby serves them, {remedy}", level="warning")
+        consequence = "Learners without a copy wait, unless a standby serves them"
+        log.note("data", f"{error}. {consequence}. If the files have moved, give --data-dir", level="warning")
     else:
         log.note("data", f"the token files are served from {files.root}; keep them there, unchanged")
 

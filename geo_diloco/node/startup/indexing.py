@@ -13,7 +13,7 @@ from geo_diloco.common.observability import EventLog, TaskProgress
 from geo_diloco.errors import DataError
 from geo_diloco.manifest import DataSpec
 from geo_diloco.node.machine.memory import available_memory
-from geo_diloco.node.startup.scan import ChunkScanner, Scanned, ScanTask, scan_all
+from geo_diloco.node.startup.scan import ChunkScanner, ScanJob, Scanned, ScanTask, scan_all
 from geo_diloco.node.startup.scan_journal import ScanJournal
 from geo_diloco.runtime.cgroups import num_processors
 from geo_diloco.runtime.storage.assets import AssetStore
@@ -55,11 +55,12 @@ class SourceIndexer:
             ScanTask(each.start, each.stop, False) for each in map(self.index.chunk, range(self.index.num_chunks))
         ]
         blobs = self._store.blob_folder if spec.serve and not files.is_token_shards else None
-        scanner = ChunkScanner(self._builder.reader, self.repeats, vocabulary, spec.serve, blobs)
+        job = ScanJob(files, self.index, spec.seed, vocabulary, spec.serve, blobs)
         is_kept = _useful_workers(files, tasks) > 0 and not is_remote(files.root)
         journal = open_journal(_journal_key(files, spec, self.index, vocabulary)) if open_journal and is_kept else None
         if journal and blobs:
-            scanner = replace(scanner, blobs=journal.folder)
+            job = replace(job, blobs=journal.folder)
+        scanner = ChunkScanner(job, self._builder.reader, self.repeats)
         with _digesting(files) as digest:
             results = self._results(scanner, tasks, files, journal, f"checking {spec.source}")
             self.files_digest = digest()
@@ -73,7 +74,7 @@ class SourceIndexer:
     def _results(
         self, scanner: ChunkScanner, tasks: list[ScanTask], files: FileList, journal: ScanJournal | None, label: str
     ) -> list[Scanned]:
-        done = {each.task: each for each in journal.read(has_blobs=bool(scanner.blobs))} if journal else {}
+        done = {each.task: each for each in journal.read(has_blobs=bool(scanner.job.blobs))} if journal else {}
         left = [task for task in tasks if task not in done]
         total = _size(tasks)
         scanned = total - _size(left)

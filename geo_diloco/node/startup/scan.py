@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import pickle
 import queue
 import subprocess
 import sys
@@ -15,11 +14,14 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import IO, NamedTuple
 
+from pydantic import TypeAdapter
+
 from geo_diloco.runtime.storage.pieces import blob_ref
 from geo_diloco.system.processes import start_detached
-from geo_diloco.training.data.chunks import compress, content_digest, plain_frame
-from geo_diloco.training.data.index import CHUNK_BYTES, Chunk, ChunkReader
+from geo_diloco.training.data.chunks import compress, content_digest, decode_chunk, plain_frame
+from geo_diloco.training.data.index import CHUNK_BYTES, Chunk, ChunkReader, CorpusIndex, FileList
 from geo_diloco.training.data.repeats import RepeatFinder, Repeats
+from geo_diloco.training.data.sources import Location
 
 BATCH_CHUNKS = 16
 
@@ -40,19 +42,32 @@ class Scanned(NamedTuple):
 
 
 @dataclass(frozen=True)
-class ChunkScanner:
-    reader: ChunkReader
-    repeats: RepeatFinder
+class ScanJob:
+    files: FileList
+    plan: CorpusIndex
+    seed: int
     vocabulary: int | None
     is_served: bool
     blobs: Path | None
     """The folder for the chunks, unless they are not served, or are served from the corpus's files."""
 
+
+SCANNED = TypeAdapter(Scanned)
+_JOB = TypeAdapter(ScanJob)
+_BATCH = TypeAdapter(list[ScanTask])
+
+
+@dataclass(frozen=True)
+class ChunkScanner:
+    job: ScanJob
+    reader: ChunkReader
+    repeats: RepeatFinder
+
     def scan(self, task: ScanTask) -> Scanned:
         """Raises DataError or OSError."""
         order = self.reader.heldout if task.is_heldout else self.reader.train
         order.num_empty = 0
-        data = self.reader.read(Chunk(task.start, task.stop), heldout=task.is_heldout, vocabulary=self.vocabulary)
+        data = self.reader.read(Chunk(task.start, task.stop), heldout=task.is_heldout, vocabulary=self.job.vocabulary)
         if task.is_heldout or not data:
             return Scanned(task, None, order.num_empty, Repeats((), ()))
         return Scanned(
@@ -60,12 +75,12 @@ class ChunkScanner:
         )
 
     def _digest(self, data: bytes) -> tuple[str, int]:
-        if not self.is_served:
+        if not self.job.is_served:
             return content_digest(data), len(data)
-        blob = plain_frame(data) if self.blobs is None else compress(data)
+        blob = plain_frame(data) if self.job.blobs is None else compress(data)
         ref = blob_ref(blob)
-        if self.blobs is not None:
-            (self.blobs / ref.digest).write_bytes(blob)
+        if self.job.blobs is not None:
+            (self.job.blobs / ref.digest).write_bytes(blob)
         return ref.digest, ref.size
 
 
@@ -78,9 +93,10 @@ def scan_all(scanner: ChunkScanner, tasks: Sequence[ScanTask], processes: int) -
     working = min(processes, len(batches))
     if working > 1:
         results: queue.SimpleQueue[Scanned | deque[ScanTask]] = queue.SimpleQueue()
+        job = _JOB.dump_json(scanner.job)
         with ExitStack() as stack:
             for _ in range(working):
-                stack.callback(_Worker(scanner, batches, results).close)
+                stack.callback(_Worker(job, batches, results).close)
             while working:
                 with suppress(queue.Empty):
                     result = results.get(timeout=1.0)  # on Windows, Ctrl-C does not end an endless wait
@@ -114,7 +130,7 @@ class _Worker:
 
     def __init__(
         self,
-        scanner: ChunkScanner,
+        job: bytes,
         batches: deque[deque[ScanTask]],
         results: queue.SimpleQueue[Scanned | deque[ScanTask]],
     ) -> None:
@@ -127,7 +143,7 @@ class _Worker:
             stderr=subprocess.DEVNULL,
             env=os.environ | {"PYTHONPATH": os.pathsep.join(map(str, sys.path)), "OMP_NUM_THREADS": "1"},
         )
-        self._thread = threading.Thread(target=self._feed, args=(pickle.dumps(scanner),), daemon=True)
+        self._thread = threading.Thread(target=self._feed, args=(job,), daemon=True)
         self._thread.start()
 
     def close(self) -> None:
@@ -135,17 +151,17 @@ class _Worker:
         self._process.wait()
         self._thread.join()
 
-    def _feed(self, scanner: bytes) -> None:
+    def _feed(self, job: bytes) -> None:
         assert self._process.stdin is not None
         assert self._process.stdout is not None
         batch: deque[ScanTask] = deque()
         try:
-            with suppress(OSError, EOFError, pickle.UnpicklingError), self._process.stdin, self._process.stdout:
-                self._process.stdin.write(scanner)
+            with suppress(OSError, ValueError), self._process.stdin, self._process.stdout:
+                _send(job, self._process.stdin)
                 while batch := self._take():
-                    _send(batch, self._process.stdin)
+                    _send(_BATCH.dump_json(list(batch)), self._process.stdin)
                     while batch:
-                        self._results.put(pickle.load(self._process.stdout))
+                        self._results.put(SCANNED.validate_json(self._process.stdout.readline()))
                         batch.popleft()
         finally:
             self._results.put(batch)
@@ -157,15 +173,20 @@ class _Worker:
             return deque()
 
 
-def _send(message: object, pipe: IO[bytes]) -> None:
-    pickle.dump(message, pipe)
+def _send(line: bytes, pipe: IO[bytes]) -> None:
+    pipe.write(line + b"\n")
     pipe.flush()
 
 
 def work() -> None:
     """Scan batches until a pipe closes. A worker whose parent has died therefore ends with its current chunk."""
-    scanner = pickle.load(sys.stdin.buffer)
-    with suppress(EOFError):
-        while True:
-            for task in pickle.load(sys.stdin.buffer):
-                _send(scanner.scan(task), sys.stdout.buffer)
+    job = _JOB.validate_json(sys.stdin.buffer.readline())
+    plan = job.plan
+    location = Location(job.files.root)
+    reader = ChunkReader(
+        job.files, location, block_bytes=plan.block_bytes, seed=job.seed, heldout_below=plan.heldout_below
+    )
+    scanner = ChunkScanner(job, reader, RepeatFinder(decode_chunk(reader.read(plan.heldout, heldout=True))))
+    for line in sys.stdin.buffer:
+        for task in _BATCH.validate_json(line):
+            _send(SCANNED.dump_json(scanner.scan(task)), sys.stdout.buffer)

@@ -7,15 +7,14 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
-from pydantic import TypeAdapter, ValidationError
+from pydantic import ValidationError
 
 from geo_diloco.errors import RunDirError
 from geo_diloco.node.folder.rundir import RunDir, hold
-from geo_diloco.node.startup.scan import Scanned
+from geo_diloco.node.startup.scan import SCANNED, Scanned
 from geo_diloco.runtime.storage.assets import file_ref
 
 JOURNALS = ".indexing"
-_LINE = TypeAdapter(Scanned)
 
 
 class ScanJournal:
@@ -35,14 +34,14 @@ class ScanJournal:
         with self._path.open("rb") as lines:
             for line in lines:
                 with suppress(ValidationError, FileNotFoundError):
-                    result = _LINE.validate_json(line)
+                    result = SCANNED.validate_json(line)
                     digest = result.chunk.digest if has_blobs and result.chunk else ""
                     if not digest or file_ref(self.folder / digest).digest == digest:
                         yield result
 
     def add(self, result: Scanned) -> None:
         with self._path.open("ab") as file:
-            file.write(b"\n" + _LINE.dump_json(result))
+            file.write(b"\n" + SCANNED.dump_json(result))
 
 
 class ScanJournals:

@@ -207,13 +207,6 @@ class ChunkReader:
         split = CorpusOrder(files.heldout, block_bytes=block_bytes, seed=seed)
         self.heldout = split if split.size else self.train
 
-    def __getstate__(self) -> dict[str, Any]:
-        """Only a reader of a local corpus at its own root may be pickled. It opens the files anew."""
-        return self.__dict__ | {"_reader": None}
-
-    def __setstate__(self, state: dict[str, Any]) -> None:
-        self.__dict__.update(state, _reader=Reader(Location(state["_root"])))
-
     def read(self, chunk: Chunk, *, heldout: bool = False, vocabulary: int | None = None) -> bytes:
         order = self.heldout if heldout else self.train
         if self._is_token_shards:

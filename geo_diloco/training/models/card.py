@@ -192,7 +192,7 @@ def _loading_code(manifest: RunManifest, folder: Path, model: Any, prompting: Pr
         return [*_factory_code(manifest)[1:-1], "model = type(model).from_pretrained(folder)"]
     if is_language and manifest.data.tokenizer == "bytes":
         imports.add("torch")
-        lines.append('tokens = torch.tensor([list("Some text".encode())])  # it reads UTF-8 bytes, or ids of token files')
+        lines.append('tokens = torch.tensor([list("Some text".encode())])  # reads UTF-8 bytes, or ids of token files')
     elif (folder / "tokenizer_config.json").exists():
         lines.append("tokenizer = transformers.AutoTokenizer.from_pretrained(folder)")
     if manifest.data.chat is not None:

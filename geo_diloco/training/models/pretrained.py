@@ -146,7 +146,7 @@ def resolve_manifest(manifest: RunManifest, note: Note = lambda text: None) -> R
         data = replace(data, tokenizer=_choose_tokenizer(data, spec, note))
         spec = _fit_family(with_rows_of_adapter(spec, vocabulary_of(spec) or 0), note)
     elif manifest.script is None:
-        _check_holds_bytes(data, spec.config.get("vocab_size") or 256)
+        _check_holds_bytes(data, vocabulary_of(spec) or 256)
     return _fit_skeleton(replace(manifest, model=spec, data=data))
 
 

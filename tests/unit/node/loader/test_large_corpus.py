@@ -109,6 +109,9 @@ def test_shards_are_served_without_a_copy_and_only_while_they_are_unchanged(tmp_
     shards(tmp_path / "corpus")
     assert list(map(restarted.blobs.get, refs)) == blobs
     assert not any((restarted.blob_folder / ref.digest).exists() for ref in refs)
+    moved = AssetStore(run.store.root)
+    check_served_corpus(run.manifest, moved, run.log, data_dir=(tmp_path / "corpus").rename(tmp_path / "moved"))
+    assert list(map(moved.blobs.get, refs)) == blobs
 
 
 def test_the_scan_of_shards_finds_repeats_and_one_bad_id(tmp_path):
