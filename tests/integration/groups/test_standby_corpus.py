@@ -36,7 +36,7 @@ def test_it_can_take_over_before_it_has_downloaded_any_training_data(tmp_path, m
     fetch = Downloader.fetch
 
     async def held_fetch(self, ref, *arguments):
-        while ref in chunks and not may_download.is_set():
+        while ref in chunks and not may_download.is_set():  # noqa: ASYNC110 - the test sets it from its own thread
             await asyncio.sleep(0.05)
         await fetch(self, ref, *arguments)
 
