@@ -77,6 +77,14 @@ def open_corpus(folder: Path, *, cold: bool) -> tuple[float, int]:
         return time.perf_counter() - began, sum(path.stat().st_size for path in Path(assets, ".blobs").iterdir())
 
 
+def fastest_opening(folder: Path, *, cold: bool) -> tuple[float, int]:
+    """Take the best of three, or of fewer if they are slow."""
+    tries = [open_corpus(folder, cold=cold)]
+    while len(tries) < 3 and tries[0][0] < 4:
+        tries.append(open_corpus(folder, cold=cold))
+    return min(tries)
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--megabytes", type=int, default=400, help="the size of the ten shards together")
@@ -85,10 +93,10 @@ def main() -> None:
     size = options.megabytes * 1_000_000
     with tempfile.TemporaryDirectory() as root:
         open_corpus(write_shards(Path(root, "warm-up"), 1, 100_000), cold=False)
-        one, _ = open_corpus(write_shards(Path(root, "one"), 1, size // 10), cold=options.cold)
+        one, _ = fastest_opening(write_shards(Path(root, "one"), 1, size // 10), cold=options.cold)
         shards = write_shards(Path(root, "ten"), 10, size // 10)
-        ten, written = open_corpus(shards, cold=options.cold)
-        reading = digest_seconds(shards, cold=options.cold)
+        ten, written = fastest_opening(shards, cold=options.cold)
+        reading = min(digest_seconds(shards, cold=options.cold) for _ in range(3))
         print(f"ten shards / one shard:         {ten / one:.2f} (goal: at most 10)")
         print(f"opening / reading for a digest: {ten / reading:.2f} (goal: at most 1; {size / ten / 1e6:.0f} MB/s)")
         print(f"bytes written / bytes of shards: {written / size:.4f}")

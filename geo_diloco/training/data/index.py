@@ -33,7 +33,7 @@ from geo_diloco.training.data.sources import Conversation, Corpus, DataFile, Loc
 from geo_diloco.training.data.sources.streams import is_plain
 
 CHUNK_BYTES = 1 << 20
-"""Largest planned chunk. A learner holds one at a time."""
+"""Largest planned chunk."""
 SHARES_MAX = 4096
 SHARES_WANTED = 256
 """The number of shares to aim for in a small corpus, by making each share smaller."""

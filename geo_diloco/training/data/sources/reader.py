@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from typing import Any
+from typing import IO, Any
 
 from numpy.typing import NDArray
 
@@ -13,6 +13,8 @@ from geo_diloco.training.data.sources.files import CorpusRecord, DataFile
 from geo_diloco.training.data.sources.formats import Scan, handler, tokens
 from geo_diloco.training.data.sources.location import Location
 from geo_diloco.training.data.sources.streams import Opener
+
+OPEN_SHARDS_MAX = 16
 
 
 @dataclass
@@ -37,6 +39,7 @@ class Reader:
         self._opener = Opener(location)
         self._pass: _Pass | None = None
         self._turn = 0
+        self._shards: dict[str, IO[bytes]] = {}
 
     def read(self, file: DataFile, start: int, stop: int) -> Iterator[CorpusRecord]:
         """The records whose position is in [start, stop); `stop >= file.extent` reads to the end. Raises DataError."""
@@ -61,9 +64,12 @@ class Reader:
 
     def read_ids(self, file: DataFile, start: int, stop: int) -> NDArray[Any]:
         """Like `read` for an uncompressed token file, with the records joined."""
-        self._end_pass()
         with self._opener.reporting(file):
-            return tokens.read_ids(self._opener, file, start, stop)
+            if file.name not in self._shards:
+                if len(self._shards) >= OPEN_SHARDS_MAX:
+                    self._shards.popitem()[1].close()
+                self._shards[file.name] = self._opener.location.open(file.name, file.size)
+            return tokens.read_ids(self._shards[file.name], file, start, stop)
 
     def _seek(self, file: DataFile, start: int) -> _Pass:
         if self._pass is None or not self._pass.leads_to(file, start):
@@ -82,3 +88,5 @@ class Reader:
         self._turn += 1
         self._end_pass()
         self._opener.close()
+        while self._shards:
+            self._shards.popitem()[1].close()

@@ -7,7 +7,7 @@ import math
 import re
 import struct
 from functools import partial
-from typing import Any
+from typing import IO, Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -43,11 +43,15 @@ def scan(opener: Opener, file: DataFile, start: int) -> Scan:
             position += RECORD_TOKENS
 
 
-def read_ids(opener: Opener, file: DataFile, start: int, stop: int) -> NDArray[Any]:
+def read_ids(stream: IO[bytes], file: DataFile, start: int, stop: int) -> NDArray[Any]:
     """Return the ids of all records that `scan` gives in [start, stop), with one read."""
     dtype = np.dtype(file.dtype)
-    first, last = (-(-position // RECORD_TOKENS) * RECORD_TOKENS for position in (start, stop))
-    data = opener.head(file, (last - first) * dtype.itemsize, file.offset + first * dtype.itemsize)
+    first = start + -start % RECORD_TOKENS
+    count = max(0, min(stop + -stop % RECORD_TOKENS, file.extent) - first)
+    stream.seek(file.offset + first * dtype.itemsize)
+    data = stream.read(count * dtype.itemsize)
+    if len(data) < count * dtype.itemsize:
+        raise EOFError("it has become shorter")
     return _checked_ids(data, dtype, first)
 
 
