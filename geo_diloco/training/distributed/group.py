@@ -58,6 +58,14 @@ def _is_literal(value: Any) -> bool:
     return value is None or kind in (bool, int, str) or (kind is float and math.isfinite(value))
 
 
+def gather_rows(own: torch.Tensor, group: dist.ProcessGroup) -> torch.Tensor:
+    """Return every rank's small vector, in one hop. gloo's `all_gather` goes round a ring, with a hop for each rank."""
+    with torch.inference_mode(False):  # gloo's threads write to it
+        rows = own.new_empty((group.size(), len(own)))
+        dist.all_to_all_single(rows, own.repeat(group.size(), 1), group=group)
+    return rows
+
+
 class RankGroup:
     """All ranks of the default process group. The constructor and the methods are collective calls."""
 
@@ -110,7 +118,8 @@ class RankGroup:
         """Return every rank's value, in rank order."""
         self._slot.write(value)
         with rank_failures():
-            dist.all_gather([slot.tensor for slot in self._gathered], self._slot.tensor, group=self.process_group)
+            for slot, row in zip(self._gathered, gather_rows(self._slot.tensor, self.process_group), strict=True):
+                slot.tensor.copy_(row)
             if not any(slot.overflows for slot in self._gathered):
                 return [slot.read() for slot in self._gathered]
             values: list[Any] = [None] * self.size

@@ -16,7 +16,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from geo_diloco.errors import ConfigError, ModelError
 from geo_diloco.training.chat.batch import Batch, loss_weight
-from geo_diloco.training.distributed.group import TIMEOUT
+from geo_diloco.training.distributed.group import TIMEOUT, gather_rows
 from geo_diloco.training.learner.step import Learner
 from geo_diloco.training.state.fsdp import fsdp_modules
 
@@ -208,6 +208,4 @@ class ParallelPasses:
     def _gather(self, *values: int) -> list[list[int]]:
         """Return, for each value, the list of what every rank passed."""
         own = torch.tensor(values, dtype=torch.int64, device="cpu")
-        rows = [torch.empty_like(own) for _ in range(dist.get_world_size())]
-        dist.all_gather(rows, own, group=self._group)
-        return torch.stack(rows, dim=1).tolist()
+        return gather_rows(own, self._group).T.tolist()
