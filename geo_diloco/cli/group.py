@@ -236,6 +236,7 @@ def join_group(
     from geo_diloco.groups.membership import MemberFolder
     from geo_diloco.groups.site import (
         TorchrunNode,
+        failing_for_good,
         follow_first_node,
         leave_with_torchrun,
         node_of_one_learner,
@@ -267,4 +268,7 @@ def join_group(
     if launched is not None:
         wait_for_earlier_job(membership, settings, tell)
     is_job = launched is not None or "SLURM_JOB_ID" in os.environ
-    serve_group(membership, settings, tell, at_login=at_login, node=node, is_job=is_job, exits_with_run=exit_with_run)
+    with failing_for_good():
+        serve_group(
+            membership, settings, tell, at_login=at_login, node=node, is_job=is_job, exits_with_run=exit_with_run
+        )

@@ -10,8 +10,8 @@ import signal
 import threading
 import time
 from collections import defaultdict
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import asdict, dataclass, replace
 from functools import cached_property
 from pathlib import Path
@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any
 from geo_diloco.config import PeerConfig, peer_config_from
 from geo_diloco.config.peer import LIMIT_MIN
 from geo_diloco.config.quantities import RATE_MIN
-from geo_diloco.errors import ConfigError, RankError
+from geo_diloco.errors import ConfigError, GeoDilocoError, RankError
 from geo_diloco.groups.attempts import Attempts
 from geo_diloco.groups.membership import MemberFolder
 from geo_diloco.groups.process import LEAVE_S, JoinOrder, LearnerOutcome, PeerProcess, failure_from
@@ -298,6 +298,25 @@ def leave_with_torchrun() -> None:
         _thread.interrupt_main(signal.SIGTERM)
 
     threading.Thread(target=watch, name="geo_diloco launcher", daemon=True).start()
+
+
+@contextmanager
+def failing_for_good() -> Iterator[None]:
+    """Repeat the block's error at once after a restart by torchrun, whose --max-restarts would multiply every wait."""
+    error_file = Path(os.environ.get("TORCHELASTIC_ERROR_FILE", ""))  # in AGENT/attempt_N/RANK
+    attempt = error_file.parent.parent
+    if not attempt.name.startswith("attempt_"):
+        yield
+        return
+    note = attempt.with_name("geo_diloco_failure.txt")
+    if note.exists():
+        raise RankError(f"this job has already given up: {note.read_text('utf-8')}")
+    try:
+        yield
+    except GeoDilocoError as error:
+        with suppress(OSError):
+            note.write_text(str(error), "utf-8")
+        raise
 
 
 def wait_for_earlier_job(membership: MemberFolder, config: PeerConfig, say: Callable[[str], None]) -> None:

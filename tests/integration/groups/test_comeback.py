@@ -24,12 +24,12 @@ NODES = ("first", "second")
 
 
 class SiteRun(OwnedRun):
-    def start_site(self, folder, *flags):
+    def start_site(self, folder, *flags, restarts=0):
         (self.root / "batches").touch()
         environment = os.environ | {"PYTHONPATH": str(REPOSITORY), "GLOO_SOCKET_IFNAME": "lo"}
         environment[impatient_member.BATCHES_VARIABLE] = str(self.root / "batches")
         agent = PYTHON, FORK_CHILDREN, "-c", AGENT, "--nnodes=2", "--master-addr=127.0.0.1"
-        agent += (f"--master-port={free_port()}",)
+        agent += (f"--master-port={free_port()}", f"--max-restarts={restarts}")
         join = "--no-python", PYTHON, FORK_CHILDREN, "-m", impatient_member.__name__, "join", self.root / "invite.txt"
         flags += "--parallel=fsdp", "--device=cpu", "--threads=1", "--pace=100", "--save-every-s=1", "--run-dir", folder
         for index, name in enumerate(NODES):
@@ -111,9 +111,10 @@ def test_a_job_fails_if_the_run_does_not_fit_or_a_node_is_gone(tmp_path):
     with SiteRun(tmp_path) as run:
         run.open()
         folder = tmp_path / "site"
-        run.start_site(folder, "--max-memory=20MB")
+        run.start_site(folder, "--max-memory=20MB", restarts=1)
         assert [run.ended(name) for name in NODES] == [1, 1]
         assert "error GD-107" in run.log("first")
+        assert run.log("first").count("is waiting for runs") == run.log("first").count("has already given up") == 1
 
         run.start_site(folder)
         run.wait_training(1)
