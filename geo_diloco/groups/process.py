@@ -14,15 +14,13 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import IO, Any, Literal
 
-import psutil
-
 from geo_diloco import errors
 from geo_diloco.common.machine_settings import NO_HOST
 from geo_diloco.common.silence import Silence
 from geo_diloco.config import PeerConfig
 from geo_diloco.errors import GeoDilocoError
 from geo_diloco.runtime.wire.group import MemberState
-from geo_diloco.system.processes import start_detached
+from geo_diloco.system.processes import is_suspended, start_detached
 from geo_diloco.training.lifecycle.spinning import spin_settings
 
 PROGRAM = "geo_diloco.groups.learner"
@@ -131,7 +129,7 @@ class PeerProcess:
         if self._kill_at is not None and time.monotonic() >= self._kill_at:
             self._process.kill()
         status = self._process.poll()
-        if status is None and self._stopped.measure(is_silent=self._is_stopped()) > STOPPED_S:
+        if status is None and self._stopped.measure(is_silent=is_suspended(self._process.pid)) > STOPPED_S:
             self._outcome = LearnerOutcome(failure=GeoDilocoError(f"its process has hung for {STOPPED_S:.0f} s"))
             self._process.kill()
         if status is None or self._readers[0].is_alive():
@@ -159,11 +157,6 @@ class PeerProcess:
 
     def kill(self) -> None:
         self._process.kill()
-
-    def _is_stopped(self) -> bool:
-        with suppress(psutil.Error):
-            return bool(psutil.Process(self._process.pid).status() == psutil.STATUS_STOPPED)
-        return False
 
     @property
     def _stdin(self) -> IO[bytes]:

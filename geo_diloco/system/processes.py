@@ -34,6 +34,12 @@ def start_detached(
     return subprocess.Popen(command, start_new_session=True, **options)
 
 
+def is_suspended(pid: int) -> bool:
+    with suppress(psutil.Error):
+        return bool(psutil.Process(pid).status() == psutil.STATUS_STOPPED)
+    return False
+
+
 def after_fork(function: Callable[[], None]) -> None:
     """Call `function` in each forked child. Windows does not fork."""
     if sys.platform != "win32":

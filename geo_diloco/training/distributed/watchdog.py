@@ -52,7 +52,8 @@ class RankWatchdog:
     def _watch_pulse(self, group: RankGroup) -> None:
         watched = (group.rank + 1) % group.size
         with suppress(RankError, RuntimeError):  # the store has gone with its launcher
-            pulses = Pulses(group.store.clone())  # a wait of the training thread blocks that thread's connection
+            # A wait of the training thread blocks that thread's connection.
+            pulses = Pulses(group.store.clone())  # type: ignore[attr-defined]
             while not self._closed.is_set():
                 pulses.beat(group.rank)
                 if pulses.silent_s(watched) > SILENT_S and self._is_in_collective():
