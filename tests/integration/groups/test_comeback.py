@@ -107,6 +107,19 @@ def test_a_site_trains_again_after_crashes_a_full_disk_and_stopped_ranks(tmp_pat
         assert len(set(trained)) == len(trained)
 
 
+def test_a_trusted_site_exits_with_the_run(tmp_path):
+    with SiteRun(tmp_path) as run:
+        run.open()
+        serving = "--announce=127.0.0.1", "--host=127.0.0.1", "--port=0"
+        run.start_site(tmp_path / "site", "--exit-with-run", "--name=north", *serving)
+        run.wait_training(1)
+        run.run("trust", "group", "trust", "lab", "north")
+        run.wait(lambda: "--detach hands it over" in run.log("owner"), "the standby")
+        run.finish()
+        assert [run.ended(name) for name in NODES] == [0, 0]
+        assert "exiting, since the run has ended\n" in run.log("first")
+
+
 def test_a_job_fails_if_the_run_does_not_fit_or_a_node_is_gone(tmp_path):
     with SiteRun(tmp_path) as run:
         run.open()
