@@ -65,6 +65,11 @@ class SiteRun(OwnedRun):
         self.wait_merged()
 
 
+@pytest.fixture(autouse=True)
+def own_groups(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+
+
 @pytest.fixture
 def disk(tmp_path):
     path = tmp_path / "disk"
