@@ -8,16 +8,20 @@ from pathlib import Path
 import torch
 
 import geo_diloco
-from geo_diloco.node.loader.ahead import ReadAhead
 from geo_diloco.training.data.streaming import Sequences
+
+try:
+    from geo_diloco.node.loader.ahead import ReadAhead as Source
+except ImportError:  # a released version
+    from geo_diloco.training.data.streaming import ChunkSource as Source
 
 
 def watch_epochs(num_shares: int, listing: Path) -> dict[bytes, int]:
     """Note the epoch in which each sequence is read. The first learner also lists the whole first epoch."""
     epochs: dict[bytes, int] = {}
-    original = ReadAhead.sequences
+    original = Source.sequences
 
-    def sequences(source: ReadAhead, share: int, epoch: int, cursor: int) -> Sequences:
+    def sequences(source: Source, share: int, epoch: int, cursor: int) -> Sequences:
         if not listing.exists():
             rows = (row for each in range(num_shares) for row, _ in original(source, each, 0, 0))
             listing.write_bytes(b"".join(bytes(row.tolist()) for row in rows))
@@ -25,7 +29,7 @@ def watch_epochs(num_shares: int, listing: Path) -> dict[bytes, int]:
             epochs[bytes(row.tolist())] = epoch
             yield row, after
 
-    ReadAhead.sequences = sequences
+    Source.sequences = sequences
     return epochs
 
 
