@@ -164,12 +164,19 @@ def traffic_lines(recipe: Recipe, step_seconds: float | None, links: FleetLinks)
     seconds = step_seconds or recipe.guess_step_seconds()
     learners = recipe.learners if recipe.learners > 1 else _FLEET_SIZES[-1]
     if _estimate(recipe, seconds, replace(links, learners=recipe.learners)).seconds >= _HOUR_S:
-        return _rate_lines(recipe, seconds, links, learners)
+        return _rate_lines(recipe, seconds, links, learners) + _corpus_lines(recipe)
     alone = _total_text(recipe, seconds, links, 1)
     together = _total_text(recipe, seconds, links, learners)
     return [
-        f"traffic in the whole run: about {alone} with 1 learner, {together} with {learners:,}. A relay sends as much."
+        f"traffic in the whole run: about {alone} with 1 learner, {together} with {learners:,}. A relay sends as much.",
+        *_corpus_lines(recipe),
     ]
+
+
+def _corpus_lines(recipe: Recipe) -> list[str]:
+    if recipe.is_fine_tune or not any(part.serve for part in recipe.manifest.data.parts()):
+        return []
+    return ["  Peers without a copy in --data-dir also download the corpus: learners their shares, and standbys all."]
 
 
 def _total_text(recipe: Recipe, seconds: float, links: FleetLinks, learners: int) -> str:
