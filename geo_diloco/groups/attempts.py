@@ -27,9 +27,9 @@ JOB_ATTEMPTS = 12
 """The failures in a row that end a scheduler's job. The waits between them add up to 19 minutes."""
 JOB_FIRST_ATTEMPTS = 5
 """The same for a job that has never trained in the run, and lacks memory, disk or data."""
-_FINAL = (ConsentError, InviteError, LayoutError, ManifestError, RefusedError)
-_FINAL_AT_FIRST = (ConfigError, ModelError)
-"""For a learner that has trained in the run, these have a passing cause, such as a card that is being reset."""
+_FINAL = (InviteError, LayoutError, ManifestError, RefusedError)
+_FINAL_AT_FIRST = (ConfigError, ConsentError, ModelError)
+"""For a learner that has trained in the run, these have a passing cause, such as a reset card or a lost mount."""
 
 
 class Attempts:

@@ -5,7 +5,15 @@ from types import SimpleNamespace
 import pytest
 
 from geo_diloco.common import silence
-from geo_diloco.errors import ConfigError, DataError, GeoDilocoError, RefusedError, ResourceError, RunDirError
+from geo_diloco.errors import (
+    ConfigError,
+    ConsentError,
+    DataError,
+    GeoDilocoError,
+    RefusedError,
+    ResourceError,
+    RunDirError,
+)
 from geo_diloco.groups import attempts
 from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.runtime.wire.group import GroupStage, MemberState
@@ -36,7 +44,7 @@ def wait_after(failure, bench, clock):
     pytest.fail("the member has given up")
 
 
-@pytest.mark.parametrize("kind", [GeoDilocoError, ResourceError, RunDirError, DataError, ConfigError])
+@pytest.mark.parametrize("kind", [GeoDilocoError, ResourceError, RunDirError, DataError, ConfigError, ConsentError])
 def test_the_delay_grows_until_a_new_checkpoint_appears(tmp_path, monkeypatch, clock, kind):
     bench = Bench(tmp_path, monkeypatch)
     bench.tell(GroupStage.TRAINING)
