@@ -17,7 +17,7 @@ from tests.support.ports import free_port
 from tests.support.waiting import LIMIT_S
 
 AGENT = """
-import socket
+import socket, time
 from torch.distributed import TCPStore, run
 
 args = run.parse_args(None)
@@ -26,8 +26,14 @@ if args.node_rank == 0:
     fd = socket.create_server(address).detach()
     store = TCPStore(*address, is_master=True, wait_for_workers=False, multi_tenant=True, master_listen_fd=fd)
 run.run(args)
+if args.node_rank == 0 and args.nnodes not in ("1", "1:1"):
+    time.sleep(2)
 """
-"""torchrun's store would listen on every interface. It reuses this server, which listens on loopback."""
+"""torchrun's store would listen on every interface. It reuses this server, which listens on loopback.
+
+The last agent to reach torchrun's exit barrier still reads the store after it has released the others. A fork exits at
+once, so the first agent stays a little longer.
+"""
 
 
 class Torchrun:
