@@ -4,9 +4,9 @@
     PYTHONPATH=CHECKOUT python benchmarks/site_speed.py clock      # another version of the package
 
 `clock`: two torchrun agents of two ranks each train a model of 100M parameters as one learner. The passes and the
-optimizer are emulated, and exchanges, measurements, checkpoints and the loader are real. The model and the time between
-merges and measurements are a twelfth of those of 1.2B parameters on eight H100s. The tokens per second, and the steps
-between two rounds, are that site's.
+optimizer are emulated, and exchanges, measurements, checkpoints and the loader are real. As with 1.2B parameters on
+eight H100s, a step takes 1.5 s for 524,288 tokens, and a fragment of 50M parameters is merged every four steps. The
+model has 2 such fragments instead of 24, so measurements are requested twelve times as often.
 
 `plain`: two ranks really train a small model, as a learner and in a plain FSDP2 loop, by turns.
 
@@ -37,20 +37,20 @@ VOCABULARY = 2048
 LLAMA = {"model_type": "llama", "vocab_size": VOCABULARY, "num_attention_heads": 4, "tie_word_embeddings": True}
 LARGE = LLAMA | {"hidden_size": 768, "intermediate_size": 2560, "num_hidden_layers": 12}
 SMALL = LLAMA | {"hidden_size": 256, "intermediate_size": 768, "num_hidden_layers": 4}
-STEP_S = 0.5
+STEP_S = 1.5
 LAYER_S_PER_TOKEN = 5e-8
 """A layer's forward pass in a measurement. One H100 takes twelve times as long for a twelfth of the real model."""
 CLOCK_SETTINGS = """
 inner = { optimizer = "muon" }
-sync = { interval_steps = 24, num_fragments = 6, quorum = 1 }
+sync = { interval_steps = 8, num_fragments = 2, quorum = 1 }
 evaluation = { every_seconds = 5.0, sequences = 16 }
 """
 PLAIN_SETTINGS = """
 sync = { interval_steps = 24, num_fragments = 4, quorum = 1 }
 """
-CLOCK_BATCH = (168, 1024)
+CLOCK_BATCH = (512, 1024)
 PLAIN_BATCH = (16, 128)
-CHANGED_EVERY = 12
+CHANGED_EVERY = 4
 """An emulated step changes one in this many tensors, so that every delta is dense."""
 WARM_STEPS = 8
 LIMIT_S = 600.0
@@ -219,6 +219,7 @@ def measure_clock(root: Path, seconds: float) -> dict[str, Any]:
         "longest_pauses_s": [round(each - STEP_S, 2) for each in sorted(times)[:-9:-1]],
         "merges": sum(isinstance(each, Commit) for each in entries),
         "records": sum(isinstance(each, Record) for each in entries),
+        "last_checkpoint": max(each.name for each in root.glob("clock/site/checkpoint/save-*")),
     }
 
 
