@@ -46,6 +46,7 @@ from geo_diloco.runtime.net.client import make_session
 from geo_diloco.runtime.wire.group import DETAIL_CHARACTERS_MAX, FORMAT, Announcement, GroupStage, MemberState
 from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.status import RunStatus
+from geo_diloco.system import command_line
 
 CHECK_IN_S = 0.5
 READY_CHECK_IN_S = 0.2
@@ -266,7 +267,10 @@ class GroupMember:
         has_waited = self._without_run.measure(is_silent=has_no_work) > NO_RUN_S
         if is_over and (has_waited or not is_needed):
             self.is_leaving = True
-            sequel = f"; for the owner to collect the model, join again with --run-dir {self._membership.root}"
+            flags = ["--name", member_name(self._config), "--run-dir", str(self._membership.root)]
+            if self._config.data_dir is not None:
+                flags += ["--data-dir", str(self._config.data_dir)]
+            sequel = f"; for the owner to collect the model, join again with {command_line(flags)}"
             self.tell(f"exiting, since the run has ended{sequel if holds_model else ''}")
         elif has_waited:
             problem = f"--exit-with-run: {self._membership.invite.name} has had no run for {NO_RUN_S / 60:.0f} minutes"

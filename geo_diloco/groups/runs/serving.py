@@ -21,7 +21,7 @@ from geo_diloco.groups.runs.crew import GroupCrew, OwnLearner
 from geo_diloco.groups.runs.pending import PendingRun, record_group
 from geo_diloco.groups.runs.progress import MachineProgress, RunProgress, is_trained, training_progress
 from geo_diloco.groups.runs.report import adopt_report
-from geo_diloco.groups.runs.succession import Succession, check_has_model
+from geo_diloco.groups.runs.succession import Succession, status_with_model
 from geo_diloco.manifest import RunManifest
 from geo_diloco.node.folder.rundir import RunDir, read_manifest
 from geo_diloco.runtime.wire.group import AWAITED_MAX, GroupStage, MemberState
@@ -273,8 +273,7 @@ class ServedRun:
     ) -> tuple[RunStatus, RunStatus]:
         """Return the last status of this machine, and that of the peer that has the report."""
         self._announce(GroupStage.FINISHED)
-        own = syncers = RunStatus.parse(founder.status())
-        check_has_model(own)
+        own = syncers = status_with_model(lambda: RunStatus.parse(founder.status()))
         self._is_trained = True
         on_trained(self.folder, own.commits or 0)
         if self._crew is not None and self._succession is not None:

@@ -32,6 +32,8 @@ if TYPE_CHECKING:
 ASK_EVERY_S = 2.0
 ANSWER_S = 8.0
 REPORT_ATTEMPTS = 8
+STORE_S = 30.0
+STORE_POLL_S = 0.2
 RECLAIM_S = 45.0
 """The shortest wait for a trusted member that is gone. Its restart takes less."""
 SETTLE_S = 10.0
@@ -192,6 +194,8 @@ class Succession:
         awaited = "the finished model" if crew.has_result else "the run's newest work"
         ids = [key[:SHORT_ID] for key in holders]
         command = command_line(["geo-diloco", "group", "trust", self._group, *ids, "--revoke"])
+        if not any(seen.is_online for _, seen in holders.values()):
+            facts += ". If its `join` has ended, have its user run that again"
         return f"waiting{limit} for {awaited}, but {facts}. To give it up and go on, run `{command}`"
 
     # ---- the end
@@ -242,6 +246,20 @@ def _last_syncer(status: RunStatus) -> SyncerInfo | None:
         peer, address = status.election.syncer
         return SyncerInfo(peer=peer, address=address)
     return status.served_by
+
+
+def status_with_model(read: Callable[[], RunStatus]) -> RunStatus:
+    """Return a finished run's status once it passes `check_has_model`. After catching up, the disk may lag behind."""
+    deadline = time.monotonic() + STORE_S
+    while True:
+        own = read()
+        try:
+            check_has_model(own)
+            return own
+        except TransferError:
+            if time.monotonic() >= deadline:
+                raise
+        time.sleep(STORE_POLL_S)
 
 
 def check_has_model(own: RunStatus) -> None:

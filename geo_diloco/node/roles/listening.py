@@ -117,9 +117,15 @@ class ListeningLauncher:
         return await self.node.start(self._first, port)
 
     def download_in_background(self, download: Callable[[TransferContext], Coroutine[Any, Any, None]]) -> None:
-        """Run a download within this peer's limits, until it leaves. If that raises, the node fails."""
-        assert self.node is not None
-        self.node._spawn(download(self._transfers), name="download")
+        """Run a download within this peer's limits, unless the run is finished. If it raises, the node fails."""
+        node = self.node
+        assert node is not None
+
+        async def when_needed() -> None:
+            await node.driver.wait_until(lambda: not node.core.election.is_finished)
+            await download(self._transfers)
+
+        node._spawn(when_needed(), name="download")
 
     async def _join_directory(self, port: int) -> Directory:
         """Join the directory on the previous port if possible, so that the addresses in invites stay valid."""

@@ -60,6 +60,8 @@ def _is_copy(files: FileList, root: Path, digest: str, receipt: Path, log: Event
             return True
         log.note("data", f"checking the copy in {root} ({size_text(sum(dict(files.sizes).values()))})")
         if files_digest(files, root) != digest:
+            text = f"the files in {root} have the names and sizes of the run's, but other contents; copy them again"
+            log.note("data", text, level="warning")
             return False
     except OSError:
         return False

@@ -112,13 +112,17 @@ def test_a_run_is_awaited_until_the_owner_has_everything():
     assert (record.ongoing, record.awaited) == ("", runs[2:])
 
 
-def test_a_model_is_not_collected_while_updates_are_missing():
+def test_a_model_is_not_collected_while_updates_are_missing(monkeypatch):
     def status(complete_seq):
         return SimpleNamespace(seq=9, election=SimpleNamespace(best=(0, 2, complete_seq, "digest")))
 
     check_has_model(status(9))
     with pytest.raises(TransferError, match="repeat this command"):
         check_has_model(status(7))
+    assert succession.status_with_model(iter([status(7), status(9)]).__next__) == status(9)
+    monkeypatch.setattr(succession, "STORE_S", 0)
+    with pytest.raises(TransferError):
+        succession.status_with_model(lambda: status(7))
 
 
 @pytest.mark.parametrize("was_asleep", [True, False], ids=["asleep", "cut off"])

@@ -40,6 +40,7 @@ def test_other_files_of_the_same_size_are_never_trained(tmp_path):
     run, rows = members_run(tmp_path, serve=True)
     write(tmp_path / "site/corpus/a.jsonl", OTHER_ROWS)
     assert run.epoch(data_dir=tmp_path / "site") == rows
+    assert "but other contents" in run.output.getvalue()
     assert "no verified copy of corpus" in run.output.getvalue()
 
 
