@@ -47,7 +47,9 @@ evaluation = { every_seconds = 5.0, sequences = 16 }
 """
 PLAIN_SETTINGS = """
 sync = { interval_steps = 24, num_fragments = 4, quorum = 1 }
+evaluation = { every_seconds = 0.0 }
 """
+"""The syncer measures so small a model by itself, and would take a core from the ranks for that."""
 CLOCK_BATCH = (512, 1024)
 PLAIN_BATCH = (16, 128)
 CHANGED_EVERY = 4
