@@ -115,12 +115,12 @@ class SpareLearner:
         self.stdout = os.fdopen(events[0], "rb")
         self.stderr = os.fdopen(log[0], "rb")
         self._status: int | None = None
-        self._pid = os.fork()
+        self.pid = os.fork()
         for number, end in enumerate((orders[0], events[1], log[1])):
-            if not self._pid:
+            if not self.pid:
                 os.dup2(end, number)
             os.close(end)
-        if not self._pid:
+        if not self.pid:
             for each in (*earlier, self):
                 each.stdin.close()
             self._serve(device)
@@ -142,14 +142,14 @@ class SpareLearner:
         return self
 
     def poll(self) -> int | None:
-        if self._status is None and (ended := os.waitpid(self._pid, os.WNOHANG))[0]:
+        if self._status is None and (ended := os.waitpid(self.pid, os.WNOHANG))[0]:
             self._status = os.waitstatus_to_exitcode(ended[1])
         return self._status
 
     def kill(self) -> None:
         if self.poll() is None:
             with suppress(ProcessLookupError):
-                os.kill(self._pid, signal.SIGKILL)
+                os.kill(self.pid, signal.SIGKILL)
 
 
 @dataclass(frozen=True)
