@@ -26,6 +26,8 @@ from geo_diloco.training.lifecycle.spinning import spin_settings
 PROGRAM = "geo_diloco.groups.learner"
 LEAVE_S = 90.0
 """How long a learner may take to hand in its work and save, before it is killed, unless `--leave-within` says."""
+KILL_SIGNAL = 9
+"""What the system sends when memory runs out."""
 STOPPED_S = 30.0
 """A process that stays suspended for this long while its parent runs is killed."""
 LINE_BYTES_MAX = 1 << 14
@@ -138,8 +140,9 @@ class PeerProcess:
         with suppress(OSError):
             self._stdin.close()
         if self._outcome is None and status != 0 and not self.is_leaving:
-            cause = "was killed, perhaps for lack of memory" if status < 0 else f"crashed with exit status {status}"
-            return LearnerOutcome(failure=GeoDilocoError(f"its process {cause}"))
+            cause = f"was killed by signal {-status}" if status < 0 else f"crashed with exit status {status}"
+            cause += ", perhaps for lack of memory" * (status == -KILL_SIGNAL)
+            return LearnerOutcome(failure=GeoDilocoError(f"the run's process {self._process.pid} {cause}"))
         return self._outcome or LearnerOutcome()
 
     def wait(self) -> LearnerOutcome:
