@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import json
 import time
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Annotated, Any
 
 import typer
 
 from geo_diloco.cli import options
+from geo_diloco.cli.admin import OwnerKey
 from geo_diloco.cli.gguf import GgufType, add_gguf, converter_for
 from geo_diloco.cli.monitor.notices import keep_talking
 from geo_diloco.cli.runs import SERVERS, locate
+from geo_diloco.common.observability import size_text
 from geo_diloco.runtime.wire.invite_source import FROM_ENVIRONMENT
 
 ServingFolder = Annotated[Path | None, typer.Argument(help="The run's name, or the folder of a founder or standby.")]
@@ -59,27 +62,60 @@ def export(
 
 
 def snapshots(
-    run_dir: ServingFolder = None, as_json: Annotated[bool, typer.Option("--json", help="Print a JSON list.")] = False
+    run_dir: ServingFolder = None,
+    as_json: Annotated[bool, typer.Option("--json", help="Print a JSON list.")] = False,
+    keep: Annotated[
+        bool, typer.Option("--keep", help="Make every server keep the current weights for good (owner only).")
+    ] = False,
+    delete: Annotated[int | None, typer.Option(metavar="N", help="Delete a kept snapshot from this server.")] = None,
+    key: OwnerKey = None,
 ) -> None:
-    """List the best and periodic snapshots that a founder or standby keeps."""
-    from geo_diloco.node import list_snapshots
+    """List the best, periodic and kept snapshots of a founder or standby.
 
-    found = list_snapshots(Path(locate(run_dir, SERVERS, takes_invite=False)))
+    To keep one every billion tokens, use `amend --set keep_every=1B`.
+    """
+    from geo_diloco.tools.admin.snapshots import delete_snapshot, keep_snapshot, list_snapshots
+
+    folder = Path(locate(run_dir, SERVERS, takes_invite=False))
+    if delete is not None:
+        options.say(delete_snapshot(folder, delete), err=as_json)
+    if keep:
+        with keep_talking("keeping a snapshot") as stop_talking:
+
+            def confirm(warning: str) -> bool:
+                stop_talking()
+                return options.confirm_warning(warning, "Keep the snapshot anyway?")
+
+            outcome = keep_snapshot(folder, key=key, confirm=confirm)
+        options.say(outcome, err=as_json)
+    found = list_snapshots(folder)
+    options.answer(json.dumps(found) if as_json else "\n".join([*_snapshot_lines(found), *_kept_lines(folder, found)]))
+
+
+def _snapshot_lines(found: list[dict[str, Any]]) -> Iterator[str]:
     is_script_run = found and "reported" in found[0]
     measure = "reported by learners (an estimate, except at the end)" if is_script_run else "held-out loss"
-    lines = [f"snapshot  saved             {measure}" if found else "no snapshots; founders and standbys keep them"]
+    yield f"snapshot  saved             {measure}" if found else "no snapshots; founders and standbys keep them"
     for each in found:
         saved = time.strftime("%Y-%m-%d %H:%M", time.localtime(each["saved_at"]))
         loss = "not measured" if each["heldout_loss"] is None else f"{each['heldout_loss']:.4f}"
         loss = ", ".join(f"{name} {value:.4f}" for name, value in each.get("reported", {}).items()) or loss
-        lines.append(f"{each['snapshot']:>8}  {saved}  {loss}{' (best)' if each['best'] else ''}")
-    options.answer(json.dumps(found) if as_json else "\n".join(lines))
+        kept = "" if each["kept_tokens"] is None else f" (kept, at {each['kept_tokens']:,} tokens)"
+        yield f"{each['snapshot']:>8}  {saved}  {loss}{' (best)' if each['best'] else ''}{kept}"
+
+
+def _kept_lines(folder: Path, found: list[dict[str, Any]]) -> Iterator[str]:
+    from geo_diloco.tools.admin.snapshots import kept_usage
+
+    has_kept = any(each["kept_tokens"] is not None for each in found)
+    if has_kept and (usage := kept_usage(folder)):
+        yield f"kept snapshots may take up to {size_text(usage.limit)} on this server"
 
 
 def rollback(
     run_dir: ServingFolder = None,
     snapshot: Annotated[str, typer.Option(metavar="best|N", help="A snapshot from `snapshots`.")] = "best",
-    key: Annotated[Path | None, typer.Option(help="The founder's key.pem. [default: the one in RUN_DIR]")] = None,
+    key: OwnerKey = None,
     yes: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")] = False,
     cancel: Annotated[
         bool, typer.Option("--cancel", help="End an interrupted rollback, and continue from the current weights.")

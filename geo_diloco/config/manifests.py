@@ -509,6 +509,7 @@ def _script_conflicts(manifest: RunManifest) -> Iterator[tuple[str, Any, str]]:
         "data.chat": manifest.data.chat,
         "evaluation.prompts": manifest.evaluation.prompts,
         "model.from_scratch": model.from_scratch,
+        "model.continues_pretraining": model.continues_pretraining,
     }
     for key, value in unused.items():
         if value:
@@ -587,7 +588,7 @@ def _model_conflicts(manifest: RunManifest, *, founded: bool) -> Iterator[tuple[
         yield "model", given, 'exactly one of "config", "factory", "pretrained"'
     if model.factory_arguments and model.factory is None:
         yield "model.factory_arguments", dict(model.factory_arguments), "nothing without model.factory"
-    for key in ("revision", "from_scratch"):
+    for key in ("revision", "from_scratch", "continues_pretraining"):
         if getattr(model, key) and model.pretrained is None:
             yield f"model.{key}", getattr(model, key), "nothing without model.pretrained"
     for key in ("stored_vocab_size", "stored_format"):

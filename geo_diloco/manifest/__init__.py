@@ -119,6 +119,8 @@ class ModelSpec:
     """Branch, tag or commit of a hub model. `start` pins it to a commit."""
     from_scratch: bool = field(default=False, metadata=OPTIONAL)
     """Use the architecture and tokenizer of `pretrained` with random weights."""
+    continues_pretraining: bool = field(default=False, metadata=OPTIONAL, repr=False)
+    """The run is a later stage of the pretraining of `pretrained`, and fits its fleet as a run from scratch does."""
     lora: LoraSpec | None = field(default=None, metadata=OPTIONAL)
     frozen: tuple[str, ...] | None = field(default=None, metadata=OPTIONAL)
     """Modules that are neither trained nor adapted.
@@ -133,6 +135,12 @@ class ModelSpec:
     """The transformers class of a script run's pretrained model. If unset, `start` takes it from the config."""
     labels: tuple[str, ...] = field(default=(), metadata=OPTIONAL)
     """The names of the classes, which make a script run's pretrained model a classifier."""
+
+    @property
+    def is_pretraining(self) -> bool:
+        """Whether the run, or its first stage, begins with the random weights of a language model."""
+        has_random_weights = self.from_scratch or not (self.pretrained or self.factory)
+        return has_random_weights or self.continues_pretraining
     seed: int = 0
     """The random seed for the initial weights."""
 
@@ -452,6 +460,10 @@ class EvalSpec:
     sequences: int = 64
     prompts: tuple[str, ...] = field(default=(), metadata=OPTIONAL, repr=False)
     """The syncer continues or answers these after each measurement, for the dashboard."""
+    keep_every: int = field(default=0, metadata=OPTIONAL, repr=False)
+    """The servers keep a snapshot at every multiple of this many merged tokens. 0 keeps none."""
+    keep_at: int = field(default=0, metadata=OPTIONAL, repr=False)
+    """They also keep one once this many tokens are merged, or at once if an amendment names a past count."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -606,7 +618,6 @@ class RunManifest:
             The settings without the model and the data source.
         """
         keeps_quality = self.script is None and self.adaptive is not None and self.adaptive.mu is not None
-        has_random_weights = self.model.from_scratch or not (self.model.pretrained or self.model.factory)
         return RunRules(
             inner=self.inner,
             sync=self.sync,
@@ -624,7 +635,7 @@ class RunManifest:
             codec_down=self.codec_down,
             adaptive=self._still_adaptive(),
             keeps_quality=keeps_quality,
-            is_from_scratch=keeps_quality and has_random_weights,
+            is_from_scratch=keeps_quality and self.model.is_pretraining,
             script=self.script,
             ends_with_scripts=self.data.own == "script",
         )

@@ -23,7 +23,8 @@ if TYPE_CHECKING:
     from geo_diloco.tools.admin.reform import reform
     from geo_diloco.tools.admin.replay import replay
     from geo_diloco.tools.admin.restore import restore
-    from geo_diloco.tools.admin.rollback import list_snapshots, rollback
+    from geo_diloco.tools.admin.rollback import rollback
+    from geo_diloco.tools.admin.snapshots import list_snapshots
     from geo_diloco.tools.admin.status import fetch_status, folder_status
 
 __all__ = [
@@ -60,7 +61,7 @@ _HOMES = {
     "found": "node.api.launch",
     "hand_over": "tools.admin.handover",
     "join": "node.api.launch",
-    "list_snapshots": "tools.admin.rollback",
+    "list_snapshots": "tools.admin.snapshots",
     "reform": "tools.admin.reform",
     "replay": "tools.admin.replay",
     "restore": "tools.admin.restore",

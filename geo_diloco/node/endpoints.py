@@ -23,6 +23,7 @@ from geo_diloco.node.folder.finished import last_status
 from geo_diloco.node.handlers.answers import AnswerKeeper
 from geo_diloco.node.handlers.evaluation import EvaluationResults
 from geo_diloco.node.handlers.follower import FollowerHandler
+from geo_diloco.node.handlers.keeping import KeepHandler
 from geo_diloco.node.handlers.links import Links
 from geo_diloco.node.handlers.policy import access_status
 from geo_diloco.node.handlers.reconnect import Reconnector
@@ -68,6 +69,7 @@ class ServedNode(Protocol):
     follower: FollowerHandler
     syncer: SyncerHandler
     rollback: RollbackHandler
+    kept: KeepHandler
     locator: PeerLocator
     compactor: Compactor
     keeper: SnapshotKeeper
@@ -301,6 +303,7 @@ class Endpoints:
             version=__version__,
             refused=self._server.versions.refused(),
             older_peers=self._server.versions.older_peers({each.peer for each in node.links.rights()}),
+            kept=node.kept.status(),
             **node.rollback.status(),
             **directory_status(node.directory, ctx.invite),
             **self._transfers.bandwidth.status(),

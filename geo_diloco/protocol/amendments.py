@@ -72,6 +72,8 @@ class Changes:
     every_seconds: float | None = _amendable("evaluation", since="0.3.0", ge=0.0, le=1e6)
     sequences: int | None = _amendable("evaluation", since="0.3.0", ge=1, le=1_000_000)
     access: AccessPolicy | None = dataclasses.field(default=None, metadata=OPTIONAL)
+    keep_every: int | None = _amendable("evaluation", since="0.14.0", ge=0, le=1 << 62)
+    keep_at: int | None = _amendable("evaluation", since="0.14.0", ge=0, le=1 << 62)
 
     def given(self) -> dict[str, Any]:
         """Return the changed settings by name."""

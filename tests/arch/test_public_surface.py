@@ -175,7 +175,7 @@ COMMANDS: dict[str, list[str]] = {
     "rotate-token": ["--contact", "--json", "--keep-connected"],
     "access": ["--contact", "--json", "--publish", "--roles", "--tls"],
     "export": ["--adapter-scale", "--contact", "--dtype", "--gguf", "--merge", "--show-rows", "--snapshot", "--to"],
-    "snapshots": ["--json"],
+    "snapshots": ["--delete", "--json", "--keep", "--key"],
     "rollback": ["--cancel", "--key", "--snapshot", "--yes"],
     "restore": ["--force", "--json", "--key", "--run-dir", "--use-revoked"],
     "tensorboard": ["--contact", "--logdir"],

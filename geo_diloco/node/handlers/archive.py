@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import tempfile
+import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
@@ -18,7 +19,7 @@ from geo_diloco.manifest import RunManifest
 from geo_diloco.node.context import NodeContext
 from geo_diloco.node.resources.estimates import estimate
 from geo_diloco.numerics.fragments import Layout
-from geo_diloco.runtime.storage.archive import ArchivedSnapshot, SnapshotArchive, best_snapshot
+from geo_diloco.runtime.storage.archive import KEPT_MAX, ArchivedSnapshot, SnapshotArchive, best_snapshot
 from geo_diloco.runtime.storage.chain import winning_chain
 from geo_diloco.runtime.storage.rollbacks import Rollback
 
@@ -67,9 +68,9 @@ class HeldWeights:
 
 
 class Archiver:
-    """Saves the best weights, and periodic ones, to the snapshot archive.
+    """Saves the best weights, periodic ones and kept ones to the snapshot archive.
 
-    `offer` blocks and must run on one thread at a time. `wants` is thread-safe.
+    `offer` and `keep` block. They and `wants` are thread-safe.
     """
 
     def __init__(self, ctx: NodeContext, clock: Callable[[], float] = time.time) -> None:
@@ -78,6 +79,7 @@ class Archiver:
         self._size = 4 * sum(ctx.layout.num_elements)
         self._slots = archive_slots(ctx.manifest, ctx.layout, ctx.config)
         self._kept = self._archive.records()
+        self._writing = threading.Lock()
         self._tried_at = max((each.saved_at for each in self._kept), default=-math.inf)
         self._periodic_at = max((each.saved_at for each in self._kept if each.periodic), default=-math.inf)
 
@@ -132,9 +134,41 @@ class Archiver:
         sequences: int = 0,
     ) -> None:
         """Save the weights if `wants` accepts them. `fragments` is read only in that case. A failure is logged."""
-        if is_final and loss is not None:
+        with self._writing:
+            self._offer(commit, loss, fragments, is_final=is_final, sequences=sequences)
+
+    def keep_limit(self) -> int:
+        """Return the bytes that kept snapshots may take: half of the space that the rest of the run leaves."""
+        room = self._marked_bytes() + self._ctx.store.free_bytes() - RESERVE_COPIES * self._size
+        return max(0, min(room // 2, KEPT_MAX * self._size))
+
+    def can_keep(self) -> bool:
+        return self._marked_bytes() + self._size <= self.keep_limit()
+
+    def _marked_bytes(self) -> int:
+        return sum(each.size for each in self._archive.records() if each.marks)
+
+    def keep(self, record: ArchivedSnapshot, fragments: Iterable[Tensor]) -> None:
+        """Save weights that have marks. They take over the marks and the loss of a snapshot of the same commit.
+
+        Raises OSError.
+        """
+        with self._writing:
+            saved = next((each for each in self._archive.records() if each.commit == record.commit), record)
+            record = replace(saved, marks=tuple(sorted({*saved.marks, *record.marks})), tokens=record.tokens)
+            if record.blobs:
+                self._archive.write_record(record)
+            else:
+                self._archive.add(record, fragments)
+            self._prune(max(1, self._slots))
+
+    def _offer(
+        self, commit: int, loss: float | None, fragments: Iterable[Tensor], *, is_final: bool, sequences: int
+    ) -> None:
+        is_kept = any(each.commit == commit and each.marks for each in self._kept)
+        if loss is not None and (is_final or is_kept):
             self._correct_loss(commit, loss, sequences)
-            if self._ctx.manifest.script is not None:
+            if is_final and self._ctx.manifest.script is not None:
                 # The last sweep only merges finished work, so an estimate within it must not beat the final model.
                 for partly_merged in range(commit - self._ctx.layout.num_fragments + 1, commit):
                     self._correct_loss(partly_merged, None, sequences)
@@ -177,9 +211,13 @@ class Archiver:
     def _make_room(self) -> bool:
         """Delete periodic snapshots until one more fits, and return whether it does. The best one is never deleted."""
         self._prune(max(1, self._slots))
-        while (is_full := self._ctx.store.why_full((1 + RESERVE_COPIES) * self._size)) and len(self._kept) > 1:
-            self._prune(len(self._kept) - 1)
+        while (is_full := self._ctx.store.why_full((1 + RESERVE_COPIES) * self._size)) and self._unmarked > 1:
+            self._prune(self._unmarked - 1)
         return self._slots > 0 and not is_full
+
+    @property
+    def _unmarked(self) -> int:
+        return sum(not each.marks for each in self._kept)
 
     def _prune(self, count: int) -> None:
         self._kept = self._archive.prune(count)

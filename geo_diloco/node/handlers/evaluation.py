@@ -80,6 +80,8 @@ class EvaluationHandler:
         self.pause = self._model.pause
         self._audits = AuditHandler(ctx, self._model)
         self._archive = ArchiveHandler(ctx, self._model)
+        self.archiver = self._archive.archiver
+        self.thetas = self._model.thetas
         self._idle = asyncio.Event()
         self._idle.set()
         self._periodic: Seq | None = None
@@ -190,7 +192,7 @@ class EvaluationHandler:
             await driver.wait_until(lambda: completed_rollback(driver.core.ledger.heads) > self._rollback)
             self._rollback = completed_rollback(driver.core.ledger.heads)
             self.has_diverged = False
-            self._archive.archiver.rolled_back(self._rollback, driver.core.ledger.num_commits)
+            self.archiver.rolled_back(self._rollback, driver.core.ledger.num_commits)
 
     def reopen(self) -> None:
         """Forget the end of a run that has been extended."""
@@ -410,11 +412,11 @@ class EvaluationHandler:
             measure = self._model.evaluator.measure
             loss = self._model.loss(measure if is_final else partial(measure, before_pass=self._audits.run_queued))
         except DataError:
-            self._archive.archiver.offer(commit, None, self._model.fragments())
+            self.archiver.offer(commit, None, self._model.fragments())
             raise
         if loss is not None:
             self._answers.score(self._model, commit)
-            self._archive.archiver.offer(commit, loss, self._model.fragments(), is_final=is_final, sequences=sequences)
+            self.archiver.offer(commit, loss, self._model.fragments(), is_final=is_final, sequences=sequences)
         return loss
 
     def close(self) -> None:

@@ -38,6 +38,7 @@ from geo_diloco.node.folder.extension import EXTENSION_FILE
 from geo_diloco.node.folder.finished import LATE_FILE
 from geo_diloco.node.handlers.dialback import DialBackHandler
 from geo_diloco.node.handlers.evaluation import EvaluationHandler
+from geo_diloco.node.handlers.keeping import KeepHandler
 from geo_diloco.node.handlers.reconnect import Place
 from geo_diloco.node.handlers.rollback import RollbackHandler
 from geo_diloco.node.handlers.syncer import SyncerHandler
@@ -213,6 +214,7 @@ class ListeningNode(Node):
         driver = self.driver
         self.syncer = SyncerHandler(ctx, driver, self.links, endpoints.counters, endpoints.sealed, self.sources)
         self.rollback = RollbackHandler(ctx, driver, self.syncer.put_update, lambda: evaluation.has_diverged)
+        self.kept = KeepHandler(ctx, driver, evaluation, self.sources, transfers.session)
         self.backups: BackupScheduler | None = None
         if ctx.config.backup:
             self.backups = BackupScheduler(ctx, self.core, self.keeper, self.compactor, self.locator)
@@ -240,6 +242,8 @@ class ListeningNode(Node):
         self._spawn(self._report_moving_bytes(), name="closing")
         self._spawn(self.rollback.watch(), name="loss")
         self._spawn(self._evaluation.archive_periodically(self.driver), name="archive")
+        self._spawn(self.kept.keep_due(), name="kept snapshots")
+        self._spawn(self.kept.copy_periodically(), name="missed snapshots")
         self._spawn(self._evaluation.follow_rollbacks(self.driver), name="rollbacks")
         self._spawn(self._evaluation.follow_accelerators(self.driver), name="accelerators")
         self._spawn(self._follow_extensions(), name="extensions")
@@ -376,6 +380,7 @@ class ListeningNode(Node):
             return
         await self._evaluation.finish(self.driver, self._endpoints.late_heldout)
         self._log_report()
+        await self.kept.settle()
         self.finished.set()
 
     def _log_report(self) -> None:

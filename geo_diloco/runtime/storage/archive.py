@@ -1,4 +1,4 @@
-"""Keep the weights with the best held-out loss, and a thinned series of periodic ones.
+"""Store the weights with the best held-out loss, a thinned series of periodic ones, and those that the owner keeps.
 
 Each snapshot is a folder named after its number of commits, with one raw float32 file per fragment. Its record is
 written last and deleted first. Nothing here refers to the chain or the blob store, so compaction cannot affect it.
@@ -19,8 +19,9 @@ from pydantic import TypeAdapter
 from geo_diloco import system
 from geo_diloco.errors import ConfigError, RunDirError
 from geo_diloco.manifest import Digest
-from geo_diloco.protocol.messages import Entry
+from geo_diloco.protocol.messages import BlobRef, Entry
 from geo_diloco.runtime.storage.disk import atomic_write
+from geo_diloco.runtime.storage.pieces import blob_ref
 from geo_diloco.runtime.storage.rollbacks import Rollback, find_rollbacks, is_discarded
 
 if TYPE_CHECKING:
@@ -28,6 +29,9 @@ if TYPE_CHECKING:
 
 RECORD_FILE = "snapshot.json"
 ROLLBACKS_FILE = "rollbacks.json"
+DELETED_FOLDER = "deleted"
+"""Has an empty file for each mark whose snapshot the user has deleted, so that it is not copied again."""
+KEPT_MAX = 1000
 CANCEL_ROLLBACK = "cancel"
 """In a rollback order, stands for the current weights instead of a snapshot's number."""
 
@@ -47,8 +51,18 @@ class ArchivedSnapshot:
     digests: tuple[Digest, ...] = ()
     sequences: int = 0
     """The number of sequences that `loss` was measured on, if an amendment has changed it; otherwise 0."""
+    marks: tuple[int, ...] = ()
+    """The token counts for which the owner keeps it. Each server has its own snapshot for a mark."""
+    tokens: int | None = None
+    """The tokens that were merged by then, if it is kept."""
+    blobs: tuple[BlobRef, ...] = ()
+    """The names under which other servers download its files, if it is kept."""
     is_discarded: bool = False
     """Whether a rollback has discarded these weights. The archive derives this when it reads the record."""
+
+    @property
+    def size(self) -> int:
+        return 4 * sum(self.num_elements)
 
 
 _RECORD = TypeAdapter(ArchivedSnapshot)
@@ -67,13 +81,14 @@ def best_snapshot(snapshots: Sequence[ArchivedSnapshot]) -> ArchivedSnapshot | N
 
 
 def thinned(snapshots: Sequence[ArchivedSnapshot], count: int) -> list[ArchivedSnapshot]:
-    """Choose at most `count` snapshots to keep.
+    """Choose at most `count` of the snapshots without marks.
 
     The one with the best loss has priority, then the newest periodic one, then others at gaps that grow with age.
     """
     best = best_snapshot(snapshots)
     beaten = [each for each in _comparable(snapshots) if each is not best]
-    kept = [each for each in snapshots if each.periodic or (each.loss is not None and each not in beaten)]
+    unmarked = [each for each in snapshots if not each.marks]
+    kept = [each for each in unmarked if each.periodic or (each.loss is not None and each not in beaten)]
 
     def worth(i: int) -> tuple[bool, bool, float]:
         if i == len(kept) - 1:
@@ -87,7 +102,7 @@ def thinned(snapshots: Sequence[ArchivedSnapshot], count: int) -> list[ArchivedS
 
 
 class SnapshotArchive:
-    """The `snapshots` folder of a founder or standby. Only that peer writes to it; any process may read it."""
+    """The `snapshots` folder of a founder or standby. Only that peer adds to it; any process may read it."""
 
     def __init__(self, root: Path) -> None:
         self.root = root
@@ -129,12 +144,30 @@ class SnapshotArchive:
             raise ConfigError(f"{self.root.parent} has no snapshot {str(name)[:40]!r}; choose from {', '.join(names)}")
         return found
 
+    def kept_for(self, mark: int) -> ArchivedSnapshot | None:
+        """Return the snapshot that is kept for a value of `keep_at`, or a multiple of `keep_every`."""
+        return next((each for each in self.records() if mark in each.marks), None)
+
+    def deleted_marks(self) -> set[int]:
+        return {int(each.name) for each in self.root.glob(f"{DELETED_FOLDER}/*") if each.name.isdecimal()}
+
+    def delete(self, record: ArchivedSnapshot) -> None:
+        """Delete a snapshot for good. Raises OSError."""
+        (self.root / DELETED_FOLDER).mkdir(exist_ok=True)
+        for mark in record.marks:
+            (self.root / DELETED_FOLDER / str(mark)).touch()
+        system.remove(self.root / str(record.commit) / RECORD_FILE)
+        shutil.rmtree(self.root / str(record.commit), ignore_errors=True)
+
+    def path(self, record: ArchivedSnapshot, fragment: int) -> Path:
+        return self.root / str(record.commit) / f"{fragment}.f32"
+
     def read(self, record: ArchivedSnapshot, fragment: int) -> Tensor:
         """Return a verified fragment. Raises RunDirError."""
         from geo_diloco.numerics.buffers import zero_vector
         from geo_diloco.numerics.fragments import fragment_digest
 
-        path = self.root / str(record.commit) / f"{fragment}.f32"
+        path = self.path(record, fragment)
         with suppress(OSError), path.open("rb") as file:
             if path.stat().st_size == 4 * record.num_elements[fragment]:
                 theta = zero_vector(record.num_elements[fragment])
@@ -144,16 +177,20 @@ class SnapshotArchive:
         raise RunDirError(f"{path} is damaged or was just deleted; choose again from `geo-diloco snapshots`")
 
     def add(self, record: ArchivedSnapshot, fragments: Iterable[Tensor]) -> None:
-        """Write a new snapshot, one fragment at a time. Raises OSError, and then leaves nothing of it."""
+        """Write a snapshot, one fragment at a time. Raises OSError, and then leaves nothing of it."""
         from geo_diloco.numerics.fragments import fragment_digest
 
         folder, digests = self.root / str(record.commit), []
+        blobs = []
         folder.mkdir(parents=True, exist_ok=True)
         try:
             for p, theta in enumerate(fragments):
                 digests.append(fragment_digest(theta))
-                atomic_write(folder / f"{p}.f32", theta.numpy().data.cast("B"))
-            self.write_record(replace(record, digests=tuple(digests)))
+                data = theta.numpy().data.cast("B")
+                atomic_write(self.path(record, p), data)
+                if record.marks:
+                    blobs.append(blob_ref(data))
+            self.write_record(replace(record, digests=tuple(digests), blobs=tuple(blobs)))
             system.sync_folder(self.root)
         except BaseException:
             shutil.rmtree(folder, ignore_errors=True)
@@ -165,9 +202,10 @@ class SnapshotArchive:
         atomic_write(self.root / str(record.commit) / RECORD_FILE, stored)
 
     def prune(self, count: int) -> list[ArchivedSnapshot]:
-        """Delete all but `count` snapshots, and any unfinished ones. Return those that are kept. Raises OSError."""
+        """Delete unfinished snapshots, and all but `count` of those without marks. Return the rest. Raises OSError."""
         records = self.records()
-        kept = thinned(records, count)
+        chosen = thinned(records, count)
+        kept = [each for each in records if each.marks or each in chosen]
         for record in records:
             if record not in kept:
                 system.remove(self.root / str(record.commit) / RECORD_FILE)

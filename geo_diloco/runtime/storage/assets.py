@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import io
 import shutil
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import BinaryIO, Protocol
 
@@ -38,6 +39,8 @@ class AssetBlobs(BlobStore):
     def __init__(self, root: Path) -> None:
         super().__init__(root)
         self.origins: list[BlobOrigin] = []
+        self.files: Mapping[str, Path] = {}
+        """Blobs that are whole files outside the store, by digest."""
 
     def open(self, ref: BlobRef) -> BinaryIO:
         data = self._made(ref)
@@ -54,8 +57,14 @@ class AssetBlobs(BlobStore):
         return data[i * PIECE_BYTES : i * PIECE_BYTES + piece_size(ref.size, i)]
 
     def _size_of(self, digest: str) -> int | None:
+        if (path := self.files.get(digest)) is not None:
+            with suppress(OSError):
+                return path.stat().st_size
         sizes = (origin.size_of(digest) for origin in self.origins)
         return next(filter(None, sizes), None) or super()._size_of(digest)
+
+    def _path(self, ref: BlobRef) -> Path:
+        return self.files.get(ref.digest) or super()._path(ref)
 
     def _made(self, ref: BlobRef) -> bytes | None:
         """Return the blob from its origin, or None if it has none or is on disk."""

@@ -58,6 +58,10 @@ FEATURES = (
             each.messages_form in APP_FORMS for part in manifest.data.parts() for each in part.rows
         ),
     ),
+    RunFeature("a later stage", "0.14.0", lambda manifest, rules: manifest.model.continues_pretraining),
+    RunFeature(
+        "kept snapshots", "0.14.0", lambda manifest, rules: rules.evaluation.keep_every or rules.evaluation.keep_at
+    ),
 )
 """The features, oldest first. Add a row for each setting, entry or message that earlier releases would reject."""
 

@@ -79,6 +79,15 @@ class SyncerInfo(_StatusModel):
     address: str = ""
 
 
+class KeptInfo(_StatusModel):
+    count: int = 0
+    size: int = 0
+    limit: int = 0  # the most bytes that they may take
+    refused: int = 0  # the last mark, in tokens, for which there was no room
+    list_digest: str = ""  # of the blob that lists them
+    list_size: int = 0
+
+
 class RuleInfo(_StatusModel):
     value: bool | int | float | str
     amended_at: int | None = None  # None while the manifest's value applies
@@ -473,6 +482,7 @@ class RunStatus(_StatusModel):
     transfers: list[TransferInfo] = []
     loss_warning: str = ""  # set while the held-out loss is far above its best, or not finite
     loss_problem: str = ""  # `loss_warning` without its remedy; empty before 0.4.0
+    kept: KeptInfo | None = None  # the snapshots that this server keeps for good
     rollback: int = 0  # the entry at which the last complete rollback began
     rollback_progress: str = ""  # on the syncer: what merging waits for, from a rollback order to the next merge
     rollback_error: str = ""  # why this peer could not carry out the last rollback order

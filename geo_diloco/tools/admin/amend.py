@@ -16,6 +16,7 @@ from typing import Any
 from geo_diloco import system
 from geo_diloco.common.wording import text_of
 from geo_diloco.config import changed_manifest
+from geo_diloco.config.quantities import num_tokens
 from geo_diloco.config.validation import named as printable
 from geo_diloco.errors import ConfigError, RefusedError, TransferError
 from geo_diloco.manifest import BranchId, CodecSpec, RunManifest
@@ -40,6 +41,7 @@ from geo_diloco.tools.admin.owner import (
 
 DURABLE_S = 120.0
 """How long to wait for an amendment to become durable, allowing for a handover or an election."""
+TOKEN_COUNTS = ("tokens", "keep_every", "keep_at")
 SWITCHES = {"on": True, "true": True, "off": False, "false": False}
 
 
@@ -204,6 +206,8 @@ def _parse_value(name: str, text: str, rules: Mapping[str, RuleInfo]) -> Any:
     try:
         if kind is bool:
             return SWITCHES[text.lower()]
+        if name in TOKEN_COUNTS and not text.lstrip("-").isdecimal():
+            return num_tokens(text)
         if name == "codec_up_choices":
             current_codec = str(rules["codec_up"].value)
             return tuple(
@@ -214,6 +218,8 @@ def _parse_value(name: str, text: str, rules: Mapping[str, RuleInfo]) -> Any:
         return kind(text)
     except (ValueError, KeyError) as exc:
         wanted = {bool: "on or off", int: "a whole number"}.get(kind, "a number")
+        if name in TOKEN_COUNTS:
+            wanted = "a whole number, or a count such as 500k or 2B,"
         if name in CODECS:
             wanted = "a codec, as sparse:16 or int8:64" if name != "codec_up_choices" else "codecs, as bf16,int8:64"
         raise ConfigError(f"--set {name}={printable(text)}: {wanted} is required") from exc

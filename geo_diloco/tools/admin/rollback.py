@@ -1,4 +1,4 @@
-"""List a peer's archived snapshots, and continue the run from one."""
+"""Continue the run from one of a peer's archived snapshots."""
 
 from __future__ import annotations
 
@@ -6,14 +6,13 @@ import asyncio
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
 
 from geo_diloco.errors import ConfigError, RefusedError, RunDirError, SlowError
 from geo_diloco.manifest import PeerId, ScriptSpec
 from geo_diloco.node.folder.rundir import RunDir, is_held, read_manifest, serving_folder
 from geo_diloco.protocol.metrics import selected_metric, signed
 from geo_diloco.runtime.net.client import TransferRefused
-from geo_diloco.runtime.storage.archive import CANCEL_ROLLBACK, ArchivedSnapshot, best_snapshot
+from geo_diloco.runtime.storage.archive import CANCEL_ROLLBACK, ArchivedSnapshot
 from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.releases import FIRST_VERSION, is_before
 from geo_diloco.runtime.wire.status import RunStatus
@@ -35,37 +34,6 @@ HANDOVER_S = 90.0
 CANCEL_SINCE = "0.2.0"
 ORDER_ATTEMPTS = 3
 """How often to order a rollback, because a better snapshot may replace the best one before the syncer has read it."""
-
-
-def list_snapshots(run_dir: Path | str) -> list[dict[str, Any]]:
-    """List the snapshots that `rollback` and `export` can use.
-
-    Args:
-        run_dir: The folder of a founder or standby.
-
-    Returns:
-        One dict for each snapshot, oldest first, with its commit number (`snapshot`), its `heldout_loss` (None if not
-        measured), the time `saved_at`, and whether it is the `best`. Weights that a rollback has discarded are never
-        the best, nor are those measured on other sequences than the newest snapshot. In a script run, `reported` maps
-        the selected metric to the value that the learners reported.
-
-    Raises:
-        RunDirError: The folder has no readable manifest.
-    """
-    folder = serving_folder(Path(run_dir))
-    script = read_manifest(folder).script
-    records = folder_archive(folder).records()
-    best = best_snapshot(records)
-    return [
-        {"snapshot": each.commit, **_measures(each.loss, script), "saved_at": each.saved_at, "best": each is best}
-        for each in records
-    ]
-
-
-def _measures(cost: float | None, script: ScriptSpec | None) -> dict[str, Any]:
-    if script is None:
-        return {"heldout_loss": cost}
-    return {"heldout_loss": None, "reported": {} if cost is None else {selected_metric(script): signed(script, cost)}}
 
 
 def rollback(

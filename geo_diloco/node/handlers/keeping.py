@@ -1,0 +1,267 @@
+"""Keep the snapshots that the owner has asked for, on every server.
+
+A *mark* is a count of merged tokens: `keep_at`, or a multiple of `keep_every`. A server that sees the run pass a mark
+saves its own weights, which costs no traffic. One that was away copies the snapshot of another server.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from bisect import bisect_left
+from collections.abc import Iterable
+from contextlib import suppress
+from dataclasses import replace
+
+import torch
+from pydantic import TypeAdapter
+from torch import Tensor
+
+from geo_diloco.common.observability import size_text
+from geo_diloco.errors import BlobError, RemoteProtocolError, TransferError
+from geo_diloco.manifest import Digest, EvalSpec
+from geo_diloco.node.context import NodeContext
+from geo_diloco.node.handlers.evaluation import EvaluationHandler
+from geo_diloco.protocol.amendments import amended_at
+from geo_diloco.protocol.chain.ledger import Ledger
+from geo_diloco.protocol.messages import BlobRef, is_partly_restored
+from geo_diloco.runtime.driver import Driver
+from geo_diloco.runtime.net.client import Session, fetch_status
+from geo_diloco.runtime.storage.archive import ArchivedSnapshot, SnapshotArchive
+from geo_diloco.runtime.storage.disk import atomic_write
+from geo_diloco.runtime.storage.pieces import blob_ref
+from geo_diloco.runtime.transfer.sources import SourcePool
+from geo_diloco.runtime.wire.status import KeptInfo, RunStatus
+
+LATE_ENTRIES = 16
+"""Weights stand for a mark until this many entries, and two sweeps, have followed it."""
+COPY_EVERY_S = 60.0
+LAST_ATTEMPTS = 3
+ANSWER_S = 10.0
+LIST_FILE = "kept.json"
+LIST_BYTES_MAX = 64 << 20
+_LIST = TypeAdapter(list[ArchivedSnapshot])
+
+
+def reached_marks(spec: EvalSpec, tokens: int) -> set[int]:
+    """Return the newest multiple of `keep_every`, and `keep_at`, as far as the run has reached them."""
+    multiple = tokens - tokens % spec.keep_every if spec.keep_every else 0
+    return {mark for mark in (multiple, spec.keep_at) if 0 < mark <= tokens}
+
+
+def is_on_time(mark: int, spec: EvalSpec, ledger: Ledger) -> bool:
+    """Return whether the ledger's weights are still those of a mark that it has reached."""
+    row = bisect_left(ledger.totals, mark, key=lambda each: each.tokens)
+    is_crossing_known = row < len(ledger.totals) and (row > 0 or ledger.totals[0].commits <= 1)
+    due_at = [ledger.totals[row].seq] if is_crossing_known else []
+    if mark == spec.keep_at and (ordered_at := amended_at(ledger.amended).get("keep_at")):
+        due_at.append(ordered_at)
+    return any(ledger.seq - seq <= LATE_ENTRIES + 2 * len(ledger.heads) for seq in due_at)
+
+
+class KeepHandler:
+    """Runs on the event loop of a founder or standby."""
+
+    def __init__(
+        self, ctx: NodeContext, driver: Driver, evaluation: EvaluationHandler, sources: SourcePool, session: Session
+    ) -> None:
+        self._ctx = ctx
+        self._driver = driver
+        self._archiver = evaluation.archiver
+        self._thetas = evaluation.thetas
+        self._sources = sources
+        self._session = session
+        self._archive = SnapshotArchive(ctx.run_dir.snapshots)
+        self._held: set[int] = set()
+        """The marks whose snapshots this server has, or that its user has deleted."""
+        self._passed: set[int] = set()
+        """The marks that it has last saved, refused or missed."""
+        self._info: KeptInfo | None = None
+        self._refused = 0
+        self._saving = asyncio.Lock()
+        self._copying = asyncio.Lock()
+
+    def status(self) -> KeptInfo | None:
+        return self._info
+
+    async def settle(self) -> None:
+        """Complete the kept snapshots of a finished run, whose other servers may be about to leave."""
+        if not self._is_used():
+            return
+        await self._save_due()
+        for _ in range(LAST_ATTEMPTS):
+            if await self._copy_missed():
+                return
+
+    def _is_used(self) -> bool:
+        core = self._driver.core
+        spec = core.rules.evaluation
+        was_amended = any({each.changes.keep_every, each.changes.keep_at} != {None} for each in core.ledger.amended)
+        return bool(spec.keep_every or spec.keep_at or was_amended)
+
+    # ---- this server's own weights
+
+    async def keep_due(self) -> None:
+        while True:
+            await self._driver.wait_until(lambda: self._due() is not None)
+            await self._save_due()
+
+    def _due(self) -> Ledger | None:
+        """Return the ledger of the current weights, if it has reached a new mark."""
+        core = self._driver.core
+        spec = core.rules.evaluation
+        ledger = core.state_ledger() if spec.keep_every or spec.keep_at else None
+        if ledger is None or is_partly_restored(ledger.heads):
+            return None
+        return ledger if reached_marks(spec, ledger.tokens_total()) - self._passed else None
+
+    async def _save_due(self) -> None:
+        async with self._saving:
+            if (ledger := self._due()) is None:
+                return
+            spec = self._driver.core.rules.evaluation
+            tokens = ledger.tokens_total()
+            reached = reached_marks(spec, tokens)
+            marks = {mark for mark in reached - self._passed if is_on_time(mark, spec, ledger)}
+            self._passed = reached
+            commit, thetas = await self._ctx.worker.begin(self._thetas)
+            await asyncio.to_thread(self._publish)
+            if marks := marks - self._held:
+                record = self._record(commit, tuple(sorted(marks)), tokens)
+                await asyncio.to_thread(self._store, record, map(thetas.pop, [0] * len(thetas)))
+
+    def _record(self, commit: int, marks: tuple[int, ...], tokens: int) -> ArchivedSnapshot:
+        return ArchivedSnapshot(
+            commit=commit,
+            loss=None,
+            saved_at=time.time(),
+            periodic=False,
+            layout_digest=self._ctx.layout.digest,
+            num_elements=self._ctx.layout.num_elements,
+            marks=marks,
+            tokens=tokens,
+        )
+
+    # ---- the archive; these methods block
+
+    def _store(self, record: ArchivedSnapshot, fragments: Iterable[Tensor]) -> None:
+        log = self._ctx.log
+        try:
+            if self._has_room(record):
+                self._archiver.keep(record, fragments)
+                log.forget("kept")
+                log.note("kept", f"snapshot {record.commit} is kept, with {record.tokens:,} tokens")
+        except (OSError, BlobError) as exc:
+            self._refused = max(record.marks)
+            log.note("kept", f"snapshot {record.commit} could not be kept: {exc}", level="warning", cause=exc)
+        self._publish()
+
+    def _has_room(self, record: ArchivedSnapshot) -> bool:
+        if self._archiver.can_keep():
+            return True
+        self._refused = max(record.marks)
+        text = (
+            f"no more snapshots are kept here, since they may take {size_text(self._archiver.keep_limit())}; free "
+            "some disk space, raise --max-disk, or use `geo-diloco snapshots RUN --delete N`"
+        )
+        self._ctx.log.note("kept", text, level="warning", cause="disk_full")
+        return False
+
+    def _publish(self) -> None:
+        """Read the archive, and offer its kept snapshots and their list as blobs."""
+        kept = [each for each in self._archive.records() if each.marks]
+        self._held = self._archive.deleted_marks().union(*(each.marks for each in kept))
+        files = {blob.digest: self._archive.path(each, p) for each in kept for p, blob in enumerate(each.blobs)}
+        listing = _LIST.dump_json(kept)
+        ref = blob_ref(listing)
+        info = KeptInfo(count=len(kept), size=sum(each.size for each in kept), refused=self._refused)
+        with suppress(OSError, BlobError):
+            info = info.model_copy(update={"limit": self._archiver.keep_limit()})
+            if kept:
+                files[ref.digest] = self._archive.root / LIST_FILE
+                if not self._ctx.assets.blobs.has(ref):
+                    atomic_write(files[ref.digest], listing, syncs=False)
+                info = info.model_copy(update={"list_digest": ref.digest, "list_size": ref.size})
+        self._ctx.assets.blobs.files = {str(digest): path for digest, path in files.items()}
+        self._info = info
+
+    # ---- other servers' snapshots
+
+    async def copy_periodically(self) -> None:
+        """Also look whenever the syncer changes, as when this server has come back."""
+        core = self._driver.core
+        await self._driver.wait_until(self._is_used)
+        while True:
+            term = core.ledger.term
+            await self._copy_missed()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(COPY_EVERY_S):
+                    await self._driver.wait_until(lambda: core.ledger.term != term)  # noqa: B023
+
+    async def _copy_missed(self) -> bool:
+        """Return False if a download has failed."""
+        is_complete = True
+        async with self._copying:
+            await asyncio.to_thread(self._publish)
+            for url in self._other_servers():
+                try:
+                    for record in await self._kept_at(url):
+                        await self._copy(url, record)
+                except (TransferError, RemoteProtocolError, BlobError) as exc:
+                    text = f"a kept snapshot was not copied from another server: {exc}"
+                    self._ctx.log.note("kept", text, level="warning", cause=exc)
+                    is_complete = False
+        return is_complete
+
+    def _other_servers(self) -> list[str]:
+        ledger = self._driver.core.ledger
+        peers = {each.peer for each in ledger.roster if each.address} | {self._ctx.manifest.founder}
+        if ledger.opened is not None:
+            peers.add(ledger.opened.syncer)
+        return [url for peer in sorted(peers - {self._ctx.identity.peer_id}) if (url := self._sources.url_of(peer))]
+
+    async def _kept_at(self, url: str) -> list[ArchivedSnapshot]:
+        """A server that does not answer has none."""
+        try:
+            async with asyncio.timeout(ANSWER_S):
+                info = RunStatus.parse(await fetch_status(self._session, url)).kept
+        except (TimeoutError, TransferError):
+            return []
+        if info is None or not 0 < info.list_size <= LIST_BYTES_MAX:
+            return []
+        ref = BlobRef(Digest(info.list_digest), info.list_size)
+        await self._sources.blob_from(url, ref)
+        try:
+            return _LIST.validate_json(await asyncio.to_thread(self._ctx.store.get, ref))
+        except ValueError as exc:
+            raise RemoteProtocolError("its list of kept snapshots is malformed") from exc
+        finally:
+            self._ctx.store.delete(ref)
+
+    async def _copy(self, url: str, record: ArchivedSnapshot) -> None:
+        ledger = self._driver.core.ledger
+        spec = self._driver.core.rules.evaluation
+        async with self._saving:
+            will_save = reached_marks(spec, ledger.tokens_total()) - self._passed
+            marks = {mark for mark in record.marks if 0 < mark <= ledger.tokens_total()} - self._held - will_save
+        if not marks or record.commit > ledger.num_commits:
+            return
+        self._check(record)
+        own = replace(self._record(record.commit, tuple(sorted(marks)), record.tokens or 0), saved_at=record.saved_at)
+        if not await asyncio.to_thread(self._has_room, own):
+            return
+        for blob in record.blobs:
+            await self._sources.blob_from(url, blob)
+        await asyncio.to_thread(self._store, own, map(self._downloaded, record.blobs))
+        for blob in record.blobs:
+            if blob.digest not in self._ctx.snapshots.named:
+                self._ctx.store.delete(blob)
+
+    def _check(self, record: ArchivedSnapshot) -> None:
+        layout = self._ctx.layout
+        has_sizes = [blob.size for blob in record.blobs] == [4 * count for count in layout.num_elements]
+        if record.layout_digest != layout.digest or not has_sizes or record.commit < 0:
+            raise RemoteProtocolError(f"its snapshot {record.commit} does not fit this run's model")
+
+    def _downloaded(self, blob: BlobRef) -> Tensor:
+        return torch.frombuffer(bytearray(self._ctx.store.get(blob)), dtype=torch.float32)

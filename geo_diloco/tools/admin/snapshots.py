@@ -1,0 +1,135 @@
+"""List a server's archived snapshots, keep the current weights for good, and delete a snapshot."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from geo_diloco.common.observability import size_text
+from geo_diloco.errors import ConfigError, ResourceError, SlowError
+from geo_diloco.manifest import ScriptSpec
+from geo_diloco.node.folder.finished import ended_status
+from geo_diloco.node.folder.rundir import RunDir, disk_failures, is_held, read_manifest, serving_folder
+from geo_diloco.node.search import POLL_S
+from geo_diloco.protocol.metrics import selected_metric, signed
+from geo_diloco.runtime.storage.archive import SnapshotArchive, best_snapshot
+from geo_diloco.runtime.wire.status import KeptInfo, RunStatus
+from geo_diloco.tools.admin.amend import amend
+from geo_diloco.tools.admin.owner import OwnedRun, load_owned_run, open_finder, running_status, wait_syncer
+from geo_diloco.tools.admin.stopped import folder_archive
+
+KEEP_S = 600.0
+"""How long to wait for the folder's peer to write the snapshot."""
+
+
+def list_snapshots(run_dir: Path | str) -> list[dict[str, Any]]:
+    """List the snapshots that `rollback` and `export` can use.
+
+    Args:
+        run_dir: The folder of a founder or standby.
+
+    Returns:
+        One dict for each snapshot, oldest first, with its commit number (`snapshot`), its `heldout_loss` (None if not
+        measured), the time `saved_at`, and whether it is the `best`. Weights that a rollback has discarded are never
+        the best, nor are those measured on other sequences than the newest snapshot. In a script run, `reported` maps
+        the selected metric to the value that the learners reported. `kept_tokens` is None unless the snapshot is kept
+        for good, and then the tokens that were merged into it.
+
+    Raises:
+        RunDirError: The folder has no readable manifest.
+    """
+    folder = serving_folder(Path(run_dir))
+    script = read_manifest(folder).script
+    records = folder_archive(folder).records()
+    best = best_snapshot(records)
+    return [
+        {
+            "snapshot": each.commit,
+            **_measures(each.loss, script),
+            "saved_at": each.saved_at,
+            "best": each is best,
+            "kept_tokens": each.tokens,
+        }
+        for each in records
+    ]
+
+
+def _measures(cost: float | None, script: ScriptSpec | None) -> dict[str, Any]:
+    if script is None:
+        return {"heldout_loss": cost}
+    return {"heldout_loss": None, "reported": {} if cost is None else {selected_metric(script): signed(script, cost)}}
+
+
+def kept_usage(run_dir: Path) -> KeptInfo | None:
+    """Return the disk that the folder's peer gives to kept snapshots, if it runs."""
+    folder = serving_folder(run_dir)
+    status = running_status(folder, read_manifest(folder).run_id())
+    return status and status.kept
+
+
+def keep_snapshot(run_dir: Path, *, key: Path | None, confirm: Callable[[str], bool]) -> str:
+    """Make every server keep the current weights, and describe the outcome. The errors are those of `amend`."""
+    folder = serving_folder(run_dir)
+    run = load_owned_run(str(run_dir), key)
+    status = ended_status(run.run, [folder]) or asyncio.run(_syncers_status(run))
+    if status.finished:
+        raise ConfigError(
+            "the run is finished, so its snapshots stay as they are",
+            remedy="to copy one, use `geo-diloco export RUN --snapshot best --to FOLDER`",
+        )
+    if not status.tokens_total:
+        raise ConfigError("nothing is merged yet", remedy="repeat the command once `geo-diloco status` shows a merge")
+    planned = status.rules.get("keep_at")
+    if planned is not None and int(planned.value) > status.tokens_total:
+        raise ConfigError(
+            f"this would cancel the snapshot that is planned with keep_at={planned.value}",
+            remedy="use `geo-diloco amend RUN --set keep_at=0`, keep this one, and then set keep_at again",
+        )
+    archive = SnapshotArchive(folder.snapshots)
+    mark = _unused_mark(archive, status.tokens_total)
+    amend(str(run_dir), [f"keep_at={mark}"], key=key, confirm=confirm)
+    return _wait_kept(folder, archive, mark)
+
+
+async def _syncers_status(run: OwnedRun) -> RunStatus:
+    async with open_finder(run) as finder:
+        return (await wait_syncer(finder)).status
+
+
+def _unused_mark(archive: SnapshotArchive, tokens: int) -> int:
+    """A rollback changes the weights and not the tokens, so the same count may need a second snapshot."""
+    used = archive.deleted_marks().union(*(each.marks for each in archive.records()))
+    return next((mark for mark in range(tokens, 0, -1) if mark not in used), tokens)
+
+
+def _wait_kept(folder: RunDir, archive: SnapshotArchive, mark: int) -> str:
+    deadline = time.monotonic() + KEEP_S
+    while (record := archive.kept_for(mark)) is None:
+        if not is_held(folder.root):
+            return "the running servers keep a snapshot; this folder's peer copies it when it runs again"
+        usage = kept_usage(folder.root)
+        if usage is not None and usage.refused == mark:
+            raise ResourceError(
+                f"this server did not keep the snapshot: kept ones take {size_text(usage.size)} of the "
+                f"{size_text(usage.limit)} that they may",
+                remedy="free some disk space, raise its --max-disk, or use `geo-diloco snapshots RUN --delete N`",
+            )
+        if time.monotonic() > deadline:
+            raise SlowError("this folder's peer has not written the snapshot yet; see `geo-diloco snapshots` later")
+        time.sleep(POLL_S)
+    return f"snapshot {record.commit} is kept, with {record.tokens:,} tokens"
+
+
+def delete_snapshot(run_dir: Path, number: int) -> str:
+    """Delete a kept snapshot from this folder. Raises ConfigError or RunDirError."""
+    folder = serving_folder(run_dir)
+    archive = SnapshotArchive(folder.snapshots)
+    record = archive.find(number)
+    if not record.marks:
+        raise ConfigError(f"snapshot {number} is not a kept one, so the run deletes it by itself; choose a kept one")
+    with disk_failures(folder.root):
+        archive.delete(record)
+    return f"snapshot {number} is deleted from {folder.root}; other servers have their own"
