@@ -1,4 +1,4 @@
-"""`geo-diloco evaluate`: answer the rows of a file, and score the answers."""
+"""`geo-diloco evaluate`: score a model's answers to the rows of a file, or its loss on plain text."""
 
 from __future__ import annotations
 
@@ -17,29 +17,32 @@ from geo_diloco.cli.monitor.notices import keep_talking
 from geo_diloco.cli.options import add_flags, answer, check_number, say
 from geo_diloco.common.observability import printable, stderr_log
 from geo_diloco.common.scoring import FORM_NAMES, interval_text
-from geo_diloco.errors import DataError
+from geo_diloco.errors import ConfigError, DataError
 from geo_diloco.system.temporary import temporary_folder
 from geo_diloco.tools.planning.data_keys import OPTION_OF_KEY
 from geo_diloco.tools.planning.request import RunRequest, option_flag
 
 if TYPE_CHECKING:
     from geo_diloco.tools.answers.evaluation import AnswerTotals
+    from geo_diloco.tools.answers.models import FoundModel
     from geo_diloco.tools.answers.predictions import WriteRecord
     from geo_diloco.tools.answers.questions import QuestionFile
+    from geo_diloco.tools.answers.text import TextFiles
     from geo_diloco.training.chat.prompting import Prompting
     from geo_diloco.training.models.conversation import ChatModel
 
-READING_OPTIONS = (
-    *("prompt", "answer", "system", "each", "best", "answer_if", "keep_rows", "ignore_field"),
-    *("messages_field", "prompt_field", "answer_field", "encoding"),
+QUESTION_OPTIONS = (
+    *("prompt", "answer", "system", "each", "best", "answer_if", "ignore_field"),
+    *("messages_field", "prompt_field", "answer_field"),
 )
+READING_OPTIONS = (*QUESTION_OPTIONS, "keep_rows", "encoding", "text", "token_dtype")
 LOG_EVERY_S = 30.0
 """How often the progress is printed where there is no terminal for a bar."""
 
 
 def evaluate(
     model: Annotated[str, typer.Argument(metavar="MODEL", help="An export, an adapter, a hub model or a run.")],
-    file: Annotated[str, typer.Argument(metavar="FILE", help="Rows with questions and, if known, their answers.")],
+    file: Annotated[str, typer.Argument(metavar="FILE", help="Questions, with answers if known; or text or tokens.")],
     predictions: Annotated[
         Path | None, typer.Option(metavar="FILE", help="Write each row's answer to this .jsonl or .csv file.")
     ] = None,
@@ -49,9 +52,10 @@ def evaluate(
     device: DeviceFlag = "auto",
     **flags: Any,
 ) -> None:
-    """Score a model's answers to the rows of a file.
+    """Score a model's answers to the rows of a file, or its loss on text.
 
-    The file is read as the model's training data was, unless flags say otherwise. Answers are greedy.
+    The file is read as the model's training data was, unless flags say otherwise. Answers are greedy. Plain text and
+    token files give the loss and the bits per byte.
     """
     check_number("--max-tokens", max_tokens, 1, 1 << 20)
     source = model_source(model)
@@ -62,6 +66,11 @@ def evaluate(
             from geo_diloco.tools.answers.predictions import prediction_writer
 
             found = ChatOpener(device, scratch, stderr_log(None, level="info")).find(source, with_base=compare)
+            text = _find_text(file, found.prompting, request, wants_answers=predictions is not None)
+        if text is not None:
+            _measure_text(found, text, as_json=as_json)
+            return
+        with keep_talking("loading the model"):
             questions = _read(file, found.prompting, request)
             target = predictions and Path(os.path.expanduser(predictions))
             write = stack.enter_context(prediction_writer(target, questions.paths))
@@ -80,16 +89,60 @@ def _note(text: str) -> None:
     say(printable(text), err=True)
 
 
+def _with_flags(message: str) -> str:
+    """This command has no manifest."""
+    for key, name in OPTION_OF_KEY.items():
+        message = message.replace(f"data.{key}", option_flag(name if name in READING_OPTIONS else "prompt_field"))
+    return message
+
+
+def _find_text(file: str, trained: Prompting, request: RunRequest, *, wants_answers: bool) -> TextFiles | None:
+    """Return None if questions are meant. Without --text, a table has those if the model was trained on some."""
+    from geo_diloco.tools.answers.text import TextFiles
+
+    has_questions = wants_answers or any(getattr(request, name) is not None for name in QUESTION_OPTIONS)
+    if has_questions and request.text is not None:
+        raise ConfigError("--text measures a loss, and the other flags are for questions; give only one kind")
+    try:
+        text = None if has_questions else TextFiles.find(file, request)
+    except DataError as error:
+        if request.text is None and request.token_dtype is None:
+            return None  # the reader of questions knows more forms, and reports the same faults
+        raise DataError(_with_flags(str(error))) from error
+    is_guessed_table = text is not None and request.text is None and text.files[0].is_table
+    return None if is_guessed_table and trained.rows else text
+
+
+def _measure_text(found: FoundModel, text: TextFiles, *, as_json: bool) -> None:
+    for line in text.notes:
+        _note(_with_flags(line))
+    _note(f"measuring the loss on {len(text.files):,} file(s), beginning with {text.files[0].path}")
+    if text.files[0].is_table:
+        _note("its rows are read as plain text; to score answers, name their fields with --prompt and --answer")
+    with keep_talking("loading the model"):
+        models = found.load(needs_tokenizer=False)
+    with _progress(text.extent, "measuring", "read") as advance:
+        summaries = {name: each.summary() for name, each in text.measure(models, found.context, advance).items()}
+    if as_json:
+        answer(json.dumps(summaries.pop("model") | summaries))
+        return
+    for name, each in summaries.items():
+        label = f"{name + ':':7}" if len(summaries) > 1 else ""
+        tokens = f"{each['tokens']:,} tokens, in sequences of {each['sequence_length']:,}"
+        answer(f"{label}Loss: {each['loss']:.4f} ({tokens})")
+        if each["bits_per_byte"] is None:
+            answer(f"{label}Bits per byte: unknown, since the model has no tokenizer to decode the tokens")
+        else:
+            answer(f"{label}Bits per byte: {each['bits_per_byte']:.4f} ({each['bytes']:,} bytes)")
+
+
 def _read(file: str, trained: Prompting, request: RunRequest) -> QuestionFile:
     from geo_diloco.tools.answers.questions import QuestionFile
 
     try:
         questions = QuestionFile(file, trained, request, _note)
     except DataError as error:
-        message = str(error)
-        for key, name in OPTION_OF_KEY.items():  # this command has no manifest
-            message = message.replace(f"data.{key}", option_flag(name if name in READING_OPTIONS else "prompt_field"))
-        raise DataError(message) from error
+        raise DataError(_with_flags(str(error))) from error
     _note(f"first prompt: {questions.first.text[:200]!r}")
     if questions.first.answer is not None and (expected := questions.first.answer["content"]):
         _note(f"right answer: {expected[:200]!r}")
@@ -103,7 +156,7 @@ def _score(
 
     by_model = {name: AnswerTotals(name) for name in models}
     first_skip = ""
-    with _progress(questions.count * len(models)) as advance:
+    with _progress(questions.count * len(models), "answering", "answered") as advance:
         for prediction in predict(models, questions, max_tokens, advance):
             write(prediction.record(models))
             for totals in by_model.values():
@@ -118,14 +171,14 @@ def _score(
 
 
 @contextmanager
-def _progress(total: int) -> Iterator[Callable[[int], None]]:
+def _progress(total: int, doing: str, done: str) -> Iterator[Callable[[int], None]]:
     from rich.console import Console
     from rich.progress import MofNCompleteColumn, Progress
 
     console = Console(stderr=True)
     columns = (*Progress.get_default_columns(), MofNCompleteColumn())
     bar = Progress(*columns, console=console, transient=True, refresh_per_second=2, speed_estimate_period=3600)
-    task = bar.add_task("answering", total=total)
+    task = bar.add_task(doing, total=total)
     bar.advance(task, 0)  # the estimate of the time left counts from here
     logged_at = time.monotonic()
 
@@ -134,7 +187,7 @@ def _progress(total: int) -> Iterator[Callable[[int], None]]:
         bar.advance(task, count)
         if not console.is_interactive and time.monotonic() - logged_at >= LOG_EVERY_S:
             logged_at = time.monotonic()
-            _note(f"answered {bar.tasks[0].completed:,.0f} of {total:,}")
+            _note(f"{done} {bar.tasks[0].completed:,.0f} of {total:,}")
 
     with bar if console.is_interactive else ExitStack():
         yield advance

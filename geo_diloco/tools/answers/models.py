@@ -45,12 +45,14 @@ class FoundModel:
 
     prompting: Prompting
     names: tuple[str, ...]
-    opener: Callable[[], dict[str, ChatModel]]
+    opener: Callable[..., dict[str, ChatModel]]
+    context: int | None = None
+    """The length of the sequences on which it was pretrained, if that is known."""
 
-    def load(self, system: str | None = None) -> dict[str, ChatModel]:
+    def load(self, system: str | None = None, *, needs_tokenizer: bool = True) -> dict[str, ChatModel]:
         """Return the "model", after its "base" if that is wanted. `system` replaces the trained system turn."""
         prompting = self.prompting if system is None else self.prompting.model_copy(update={"system": system})
-        models = self.opener()
+        models = self.opener(needs_tokenizer=needs_tokenizer)
         return {name: replace(models[name], prompting=prompting) for name in self.names}
 
 
@@ -70,19 +72,23 @@ class ChatOpener:
         is_invite = bool(re.match(r"\s*(gd\d+-|env:)", source)) or folder.is_file()
         if is_invite or RunDir(folder).manifest.exists():
             weights = weights_of(source, RunDir(self._scratch / "download"), self._log)
-            prompting = read_prompting(read_manifest(weights.folder), weights.folder.assets)
-            return FoundModel(prompting, names, partial(self._open_run, weights, with_base=with_base))
+            manifest = read_manifest(weights.folder)
+            prompting = read_prompting(manifest, weights.folder.assets)
+            context = manifest.data.sequence_length if manifest.model.is_pretraining else None
+            return FoundModel(prompting, names, partial(self._open_run, weights, with_base=with_base), context)
         if (folder / ADAPTER_CONFIG).exists():
-            return FoundModel(_prompting_of(source), names, partial(self._open_adapter, folder))
+            return FoundModel(_prompting_of(source), names, lambda **_: self._open_adapter(folder))
         if (folder / "config.json").exists() or (not folder.exists() and is_hub_name(source) and "/" in source):
-            return FoundModel(_prompting_of(source), names, partial(self._open_whole, source, with_base=with_base))
+            opener = partial(self._open_whole, source, with_base=with_base)
+            return FoundModel(_prompting_of(source), names, opener, _trained_context(source))
         raise ConfigError(f"{source[:200]} is no model, adapter or run; `geo-diloco runs` lists this machine's runs")
 
-    def _open_run(self, weights: StoredWeights, *, with_base: bool) -> dict[str, ChatModel]:
+    def _open_run(self, weights: StoredWeights, *, with_base: bool, needs_tokenizer: bool) -> dict[str, ChatModel]:
         manifest = read_manifest(weights.folder)
         spec = manifest.model
         is_generative = spec.architecture is None or spec.architecture.endswith(("ForCausalLM", "LMHeadModel"))
-        if spec.factory is not None or not is_generative or manifest.data.tokenizer == "bytes":
+        lacks_tokenizer = needs_tokenizer and manifest.data.tokenizer == "bytes"
+        if spec.factory is not None or not is_generative or lacks_tokenizer:
             raise ModelError("this run's model is no language model with a tokenizer; `export` it, and read its README")
         if not weights.is_final:
             self._log.note("model", f"this is the model so far (commit {weights.commit}); the run may not be finished")
@@ -95,7 +101,8 @@ class ChatOpener:
             exported = self._scratch / "model"
             choices = ExportChoices(dtype, merge=spec.lora is not None)
             write_export(weights.folder.root, exported, choices, (), EventLog(), is_kept=False)
-            return self._open_whole(str(exported), with_base=with_base, run=(manifest, weights.folder))
+            run = manifest, weights.folder
+            return self._open_whole(str(exported), with_base=with_base, needs_tokenizer=needs_tokenizer, run=run)
         placement, is_compact = self._fit(spec)
         model: Any = build_model(spec, assets=weights.folder.assets, placement=placement).to(self._device)
         weights.load_into(model)
@@ -113,24 +120,25 @@ class ChatOpener:
         return _with_and_without_adapter(replace(chat, model=with_adapter(chat.model, folder, len(tokenizer))))
 
     def _open_whole(
-        self, name: str, *, with_base: bool, run: tuple[RunManifest, RunDir] | None = None
+        self, name: str, *, with_base: bool, needs_tokenizer: bool, run: tuple[RunManifest, RunDir] | None = None
     ) -> dict[str, ChatModel]:
         spec = ModelSpec(pretrained=name)
         base = _base_of(name, run) if with_base else None
-        model = self._load(spec)
+        folder = Path(os.path.expanduser(name))
+        reads_bytes = not needs_tokenizer and folder.is_dir() and not has_tokenizer(folder)
+        model = self._load(spec, None if reads_bytes else _tokenizer_of(with_config(spec)))
         if base is None:
             return {"model": model}
         initial = self._load(base, model.tokenizer)
-        fit_embeddings(initial.model, len(model.tokenizer))
+        if model.tokenizer is not None:
+            fit_embeddings(initial.model, len(model.tokenizer))
         initial.model.generation_config = model.model.generation_config
         return {"base": initial, "model": model}
 
-    def _load(self, spec: ModelSpec, tokenizer: Any = None) -> ChatModel:
+    def _load(self, spec: ModelSpec, tokenizer: Any) -> ChatModel:
         spec = with_config(spec)
         placement, is_compact = self._fit(spec)
         model = load_placed(spec, placement, is_compact=is_compact)
-        if tokenizer is None:
-            tokenizer = _tokenizer_of(spec)
         return _with_autocast(model, tokenizer, placement) if is_compact else ChatModel(model, tokenizer)
 
     def _fit(self, spec: ModelSpec) -> tuple[Placement, bool]:
@@ -155,6 +163,11 @@ def _facts_of(name: str) -> dict[str, Any]:
     """Return the content of an export's `geo_diloco.json`, also on the hub. Other models have none."""
     path = find_file(ModelSpec(pretrained=name), "geo_diloco.json")
     return {} if path is None else _read_json(path)
+
+
+def _trained_context(name: str) -> int | None:
+    context = _facts_of(name).get("trained_context")
+    return context if isinstance(context, int) and context > 1 else None
 
 
 def _run_of(facts: dict[str, Any]) -> tuple[RunManifest, RunDir] | None:

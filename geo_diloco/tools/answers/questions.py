@@ -129,6 +129,8 @@ class QuestionFile:
         if not corpus.train[0].is_chat:
             remedy = _NAME_THEM if corpus.train[0].is_table else "save the questions as CSV or JSON Lines"
             remedy += "; for a log of chats, say who answers with --answer-if"
+            if corpus.train[0].is_table:
+                remedy += "; for the loss on a field, give --text '{FIELD}'"
             raise DataError(f"{spec.source}: found plain text, and no prompts with answers", remedy=remedy)
         return corpus
 
