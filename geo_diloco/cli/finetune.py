@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from geo_diloco.training.gguf.converter import GgufConverter
 
 _NOT_FLAGS = (
-    *("model", "data", "device", "lora", "private", "from_run", "gpus", "tokens"),
+    *("model", "data", "device", "lora", "private", "from_run", "gpus", "tokens", "schedule", "snapshot"),
     *("factory", "own_data", "script", "maximize", "minimize", "labels"),  # members run no script and lend no files
 )
 _REQUEST_FLAGS = [name for name in options.REQUEST_OPTIONS if name not in _NOT_FLAGS]

@@ -6,7 +6,7 @@ import json
 import tempfile
 from dataclasses import replace
 from pathlib import Path
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -14,10 +14,15 @@ from geo_diloco.cli import options
 from geo_diloco.cli.init_advice import advised, has_terminal
 from geo_diloco.cli.monitor.notices import keep_talking
 from geo_diloco.cli.options import flag_words, say
-from geo_diloco.cli.runs import locate
+from geo_diloco.cli.runs import SERVERS, locate
+from geo_diloco.common.observability import printable
 from geo_diloco.errors import ConfigError
 from geo_diloco.system import command_line, quote, rename
 from geo_diloco.tools.planning.request import RunRequest
+
+if TYPE_CHECKING:
+    from geo_diloco.manifest import RunManifest
+    from geo_diloco.tools.planning.plan import RunPlan
 
 
 def init(
@@ -36,24 +41,27 @@ def init(
     _check_path(path, force=force)
     check_request(asked)
     request = asked
+    earlier = None
     if asked.from_run:
-        is_private = asked.private or _is_private_run(asked.from_run)
-        request = replace(request, model=str(_model_of_run(asked.from_run, path)), from_run=None, private=is_private)
+        request, earlier = _next_stage(asked, _folder_of(asked.from_run, asked.snapshot), path)
     if request.needs_recipe and request.device is None:
         request = replace(request, device="cuda" if request.gpus or _ask_for_gpus() else "cpu")
 
     def command_of(other: RunRequest, is_repeated: bool) -> str:
-        other = replace(other, model=asked.model, from_run=asked.from_run, private=asked.private, device=asked.device)
+        other = replace(other, model=asked.model, from_run=asked.from_run, snapshot=asked.snapshot)
+        other = replace(other, private=asked.private, device=asked.device)
         words = flag_words({"force": force or is_repeated or None}) + options.request_words(other)
         return command_line(["geo-diloco", "init", str(path), *words])
 
-    request, plan = advised(request, command_of)
+    request, plan = advised(request, command_of, earlier)
     _write_manifest(path, plan.text)
     lines = []
     if plan.recipe or plan.parameters:
         from geo_diloco.cli.plan_text import init_lines
 
         lines = [*init_lines(request, plan), ""]
+    if earlier is not None and plan.recipe is not None:
+        lines += [*_stage_lines(earlier, plan), ""]
     options.answer("\n".join([*lines, _next_steps(path, request)]))
 
 
@@ -64,6 +72,8 @@ def _next_steps(path: Path, request: RunRequest) -> str:
     advice = "start the run" if request.script else "edit it if you like, then start the run"
     suits_group = not (request.script or request.factory or request.own_data)
     routes = "--group NAME, --relay ADDRESS" if suits_group else "--relay ADDRESS"
+    if request.gpus and suits_group:
+        return f"wrote {path}; {advice} for your group:\n  geo-diloco start {quote(str(path))} --group NAME"
     return (
         f"wrote {path}; {advice} for learners on this machine:\n"
         f"  geo-diloco start {quote(str(path))}\n"
@@ -89,18 +99,45 @@ def _check_path(path: Path, *, force: bool) -> None:
         raise ConfigError(f"{path}: is not a regular file; choose another name")
 
 
-def _is_private_run(run: str) -> bool:
-    """Return whether an earlier run is private, and say so: a public run would hand its model to anyone."""
-    from geo_diloco.node.folder.rundir import RunDir, read_manifest
-
-    folder = RunDir(Path(locate(run, takes_invite=False, newest=True)))
-    is_private = read_manifest(folder).admission == "token"
-    if is_private:
-        say("note: the earlier run is private, so this one is too", err=True)
-    return is_private
+def _folder_of(run: str, snapshot: str | None) -> Path:
+    """Only servers have snapshots."""
+    found = locate(run, SERVERS, takes_invite=False) if snapshot else locate(run, takes_invite=False, newest=True)
+    return Path(found)
 
 
-def _model_of_run(run: str, manifest: Path) -> Path:
+def _next_stage(asked: RunRequest, folder: Path, path: Path) -> tuple[RunRequest, RunManifest]:
+    """Return the request that names the earlier run's model, and that run's settings."""
+    from geo_diloco.node.folder.rundir import RunDir
+    from geo_diloco.tools.planning.stages import amended_manifest, with_earlier_data
+
+    earlier = amended_manifest(RunDir(folder), _note)
+    is_private = earlier.admission == "token"
+    if is_private and not asked.private:  # a public run would hand its model to anyone
+        _note("the earlier run is private, so this one is too")
+    request = with_earlier_data(asked, earlier)
+    if request != asked:
+        _note("without --data, this run reads the earlier one's corpus from its beginning; `extend` would go on in it")
+    model = _model_of_run(folder, asked.snapshot, path)
+    request = replace(request, model=str(model), from_run=None, snapshot=None)
+    return replace(request, private=asked.private or is_private), earlier
+
+
+def _note(text: str) -> None:
+    say(f"note: {text}", err=True)
+
+
+def _stage_lines(earlier: RunManifest, plan: RunPlan) -> list[str]:
+    from geo_diloco.tools.planning.stages import differences
+
+    changes = [f"  {printable(each)}" for each in differences(earlier, plan.as_written())]
+    if plan.recipe is not None and plan.recipe.earlier is None:
+        heading = "this run is planned anew, since only full training on plain text keeps the earlier settings"
+    else:
+        heading = "this stage has the earlier run's optimizer and settings, and warms up again"
+    return [f"{heading}. What differs:" if changes else heading, *changes]
+
+
+def _model_of_run(folder: Path, snapshot: str | None, manifest: Path) -> Path:
     """Export an earlier run's model to a folder beside the new manifest, and return that folder.
 
     A LoRA adapter is merged into the base weights.
@@ -108,21 +145,20 @@ def _model_of_run(run: str, manifest: Path) -> Path:
     from geo_diloco.node import export
     from geo_diloco.node.folder.rundir import RunDir, read_manifest
 
-    folder = Path(locate(run, takes_invite=False, newest=True))
     earlier = read_manifest(RunDir(folder))
     if earlier.model.factory is not None:
         raise ConfigError(
-            f"--from {run}: that run's model is built by a factory function, which --from does not support; export the "
+            "--from: that run's model is built by a factory function, which --from does not support; export the "
             "model, and load its weights in a new factory"
         )
     to = manifest.with_name(f"{manifest.stem}-from-{earlier.run_id()[:8]}")
     merge = earlier.model.lora is not None
     with keep_talking("exporting the earlier run's model"):
         if not (to / "geo_diloco.json").is_file():
-            return export(folder, to, merge=merge)
+            return export(folder, to, merge=merge, snapshot=snapshot)
         # An earlier `init` left that export. It may be out of date, but another manifest may still name it.
         with tempfile.TemporaryDirectory(prefix=".export-", dir=to.parent) as scratch:
-            fresh = export(folder, Path(scratch, "model"), merge=merge)
+            fresh = export(folder, Path(scratch, "model"), merge=merge, snapshot=snapshot)
             if _exported_commit(fresh) != _exported_commit(to):
                 to = to.with_name(f"{to.name}-{_exported_commit(fresh)}")
             if not to.exists():

@@ -17,6 +17,7 @@ from geo_diloco.tools.planning.data_keys import OPTION_OF_KEY
 from geo_diloco.tools.planning.request import RunRequest, option_flag
 
 if TYPE_CHECKING:
+    from geo_diloco.manifest import RunManifest
     from geo_diloco.tools.planning.plan import RunPlan
     from geo_diloco.training.data.sources.advice import Alternative, DataAdvice, Doubt
 
@@ -36,7 +37,9 @@ def has_terminal() -> bool:
     return sys.stdin is not None and sys.stdin.isatty() and sys.stderr.isatty()
 
 
-def advised(request: RunRequest, command_of: CommandOf) -> tuple[RunRequest, RunPlan]:
+def advised(
+    request: RunRequest, command_of: CommandOf, earlier: RunManifest | None = None
+) -> tuple[RunRequest, RunPlan]:
     """Plan the request, or the one that the user prefers to it. Raises UserError."""
 
     @cache
@@ -51,7 +54,7 @@ def advised(request: RunRequest, command_of: CommandOf) -> tuple[RunRequest, Run
     while True:
         advice = DataAdvice()
         try:
-            plan = _plan(request, note, advice)
+            plan = _plan(request, note, advice, earlier)
         except DataError as error:
             raise _refusal(error, _offers(request, _alternatives(error, advice)), command_of) from error
         preferred = (_raise_doubt(each, request, command_of) for each in _distinct(advice.doubts))
@@ -60,11 +63,13 @@ def advised(request: RunRequest, command_of: CommandOf) -> tuple[RunRequest, Run
         request = other
 
 
-def _plan(request: RunRequest, note: Callable[[str], None], advice: DataAdvice | None) -> RunPlan:
+def _plan(
+    request: RunRequest, note: Callable[[str], None], advice: DataAdvice | None, earlier: RunManifest | None = None
+) -> RunPlan:
     from geo_diloco.tools.planning.plan import plan_run
 
     with keep_talking("reading the model and the data" if request.needs_recipe else "reading the model"):
-        return plan_run(request, note, advice)
+        return plan_run(request, note, advice, earlier)
 
 
 def _alternatives(error: DataError, advice: DataAdvice) -> list[Alternative]:

@@ -69,7 +69,9 @@ def _epochs_text(recipe: Recipe) -> str:
 def _summary_lines(recipe: Recipe, *, private: bool) -> list[str]:
     manifest = recipe.manifest
     budget = f"the run stops after {manifest.stop.tokens:,} tokens"
-    if not recipe.has_own_budget:
+    if recipe.is_endless:
+        budget = f"the run lasts until `finish --cooldown`, and these estimates are for {manifest.stop.tokens:,} tokens"
+    elif not recipe.has_own_budget:
         budget += f" (a fleet trains up to {FACTOR_MAX:g} times as many)"
     step = f"{manifest.data.batch_size} x {manifest.data.sequence_length} tokens"
     lines = [
@@ -79,7 +81,7 @@ def _summary_lines(recipe: Recipe, *, private: bool) -> list[str]:
         else f"corpus: about {size_text(recipe.corpus_bytes)}; {budget}, {_epochs_text(recipe)}",
     ]
     if _is_served(manifest):
-        others = "anyone with an invite" if private else "anyone who reaches the run (see --private)"
+        others = "anyone with an invite" if private else "anyone who reaches the run (see --private and --group)"
         lines.append(f"  with serve = true, {others} can download it; without, learners need --data-dir")
     devices = "GPUs" if recipe.on_gpu else "CPUs (--device cuda sizes it for GPUs)"
     where = f"on each of a learner's {recipe.gpus} GPU(s)" if recipe.gpus else f"for learners on {devices}"

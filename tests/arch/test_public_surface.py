@@ -56,7 +56,7 @@ COMMANDS: dict[str, list[str]] = {
     "evaluate": [
         *("--answer", "--answer-field", "--answer-if", "--best", "--compare", "--device", "--each", "--encoding"),
         *("--ignore-field", "--json", "--keep-rows", "--max-tokens", "--messages-field", "--predictions"),
-        *("--prompt", "--prompt-field", "--system"),
+        *("--prompt", "--prompt-field", "--system", "--text", "--token-dtype"),
     ],
     "dashboard": ["--allow-host", "--contact", "--listen"],
     "demo": [
@@ -105,8 +105,10 @@ COMMANDS: dict[str, list[str]] = {
         "--prompt",
         "--prompt-field",
         "--revision",
+        "--schedule",
         "--script",
         "--sequence-length",
+        "--snapshot",
         "--step-seconds",
         "--syncer-link",
         "--system",
@@ -202,6 +204,7 @@ COMMANDS["finetune"] = sorted(
     }.union(["--max-memory", "--dtype", "--micro-batch", "--resource-check"])
     .union(["--activation-checkpointing", "--quantize-base", "--compile"])
     .difference(["--model", "--data", "--force", "--from", "--factory", "--own-data", "--gpus", "--tokens"])
+    .difference(["--schedule", "--snapshot"])
     .difference(["--script", "--labels", "--maximize", "--minimize"])
 )
 GROUP = {

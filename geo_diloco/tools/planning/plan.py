@@ -14,7 +14,7 @@ from geo_diloco.config.manifests import template_text
 from geo_diloco.config.quantities import bytes_per_s, num_tokens
 from geo_diloco.config.validation import shown
 from geo_diloco.errors import ConfigError
-from geo_diloco.manifest import LoraSpec, RunManifest
+from geo_diloco.manifest import LoraSpec, RunManifest, StopSpec
 from geo_diloco.protocol.chain.plausibility import BATCH_FACTOR
 from geo_diloco.tools.planning.data_keys import data_keys
 from geo_diloco.tools.planning.request import RunRequest, given_with, option_flag
@@ -34,7 +34,7 @@ _RANGES = {
 }
 _NOT_FOR_SCRIPTS = (
     *("data", "own_data", "from_scratch", "learning_rate", "device", "sequence_length"),
-    *("learners", "syncer_link", "uplink", "step_seconds", "gpus", "tokens"),
+    *("learners", "syncer_link", "uplink", "step_seconds", "gpus", "tokens", "schedule"),
 )
 
 
@@ -72,6 +72,7 @@ def check_request(request: RunRequest) -> None:
         raise ConfigError("--model, --from and --factory each name the model; give one of them")
     if request.model:
         refuse_gguf(request.model)
+    given_with("--from", from_run=request.from_run, snapshot=request.snapshot)
     _check_script(request)
     data_keys(request)
     for name, (low, high) in _RANGES.items():
@@ -83,18 +84,23 @@ def check_request(request: RunRequest) -> None:
     _check_fleet(request)
     _tokens_of(request)
     has_data = request.data or request.own_data or request.epochs or request.tokens or request.sequence_length
-    if request.factory and not request.script and (has_data or request.describes_fleet or request.device):
+    has_settings = request.device or request.schedule
+    if request.factory and not request.script and (has_data or request.describes_fleet or has_settings):
         raise ConfigError(
             "--factory: your script has the data and device; of the other flags, only --learning-rate applies"
         )
 
 
 def plan_run(
-    request: RunRequest, note: Callable[[str], None] = lambda text: None, advice: DataAdvice | None = None
+    request: RunRequest,
+    note: Callable[[str], None] = lambda text: None,
+    advice: DataAdvice | None = None,
+    earlier: RunManifest | None = None,
 ) -> RunPlan:
     """Plan the run of a request whose `from_run` has been replaced by that run's model. Raises UserError.
 
     `note` gets what the user should know of the model and the data, and `advice` the doubts about the data.
+    `earlier` has the settings of the run that `from_run` named.
     """
     from geo_diloco.tools.admin.runs import distinct_name
 
@@ -104,7 +110,7 @@ def plan_run(
     elif request.factory:
         plan = _factory_plan(request.factory, request.learning_rate)
     elif request.needs_recipe:
-        plan = _recipe_plan(request, note, advice)
+        plan = _recipe_plan(request, note, advice, earlier)
     else:
         plan = RunPlan(manifest=config.manifest_from_toml(config.manifest_template()), to_toml=template_text)
     manifest = replace(plan.manifest, name=distinct_name(plan.manifest.name))
@@ -217,7 +223,9 @@ def _factory_plan(factory: str, learning_rate: float | None) -> RunPlan:
     return RunPlan(manifest=manifest, to_toml=script_manifest_text, parameters=parameters, measures_itself=measures)
 
 
-def _recipe_plan(request: RunRequest, note: Callable[[str], None], advice: DataAdvice | None) -> RunPlan:
+def _recipe_plan(
+    request: RunRequest, note: Callable[[str], None], advice: DataAdvice | None, earlier: RunManifest | None
+) -> RunPlan:
     from geo_diloco.training.planning.presets import demo_model_config
     from geo_diloco.training.planning.recipe import RecipeOptions, make_recipe
 
@@ -232,6 +240,8 @@ def _recipe_plan(request: RunRequest, note: Callable[[str], None], advice: DataA
         has_weights=bool(request.weight),
         own_data=request.own_data,
         learners=request.learners or 1,
+        schedule=request.schedule,
+        earlier=earlier,
     )
     on_gpu = request.device == "cuda" or bool(request.gpus)
     recipe = make_recipe(asked.model, asked.data, on_gpu=on_gpu, note=note, wishes=wishes, advice=advice)
@@ -248,6 +258,8 @@ def _plan_of(recipe: Recipe) -> RunPlan:
     from geo_diloco.training.planning.recipe import to_toml
 
     manifest = replace(recipe.adaptive_manifest(), name=run_name(recipe.manifest.model))
+    if recipe.is_endless:
+        manifest = replace(manifest, stop=StopSpec())
     return RunPlan(manifest=manifest, to_toml=partial(to_toml, recipe), recipe=recipe)
 
 

@@ -70,7 +70,7 @@ class RunRequest:
         default=None, metadata=_help("Loss mask. [default: assistant]")
     )
     from_run: str | None = field(
-        default=None, metadata=_help("Begin with another run's model, in place of --model.", "RUN")
+        default=None, metadata=_help("Begin with another run's model, and its settings if both train on text.", "RUN")
     )
     factory: str | None = field(
         default=None, metadata=_help("A function that builds your own model.", "MODULE:FUNCTION")
@@ -123,6 +123,14 @@ class RunRequest:
         default=None, metadata=_help("GPUs of each learner, if the learners are sites with datacentre GPUs and links.")
     )
 
+    schedule: Literal["constant", "cosine", "linear"] | None = field(
+        default=None,
+        metadata=_help("How the rate decays. With constant, the run lasts until `finish`. [default: from the model]"),
+    )
+    snapshot: str | None = field(
+        default=None, metadata=_help("The snapshot that --from begins with. [default: the newest model]", "best|N")
+    )
+
     @property
     def describes_fleet(self) -> bool:
         return bool(self.learners or self.gpus or self.syncer_link or self.uplink)
@@ -134,7 +142,7 @@ class RunRequest:
             return False
         has_inputs = self.model or self.from_run or self.data or self.own_data
         has_wishes = self.epochs or self.tokens or self.learning_rate or self.sequence_length or self.device
-        return bool(has_inputs or has_wishes or self.describes_fleet)
+        return bool(has_inputs or has_wishes or self.schedule or self.describes_fleet)
 
     def changed(self, changes: Mapping[str, Any]) -> RunRequest:
         """Apply a piece of advice. Lists grow, and a description of the rows replaces the one before it."""

@@ -46,7 +46,7 @@ class Generated(NamedTuple):
 def has_report(manifest: RunManifest) -> bool:
     """Return whether a run ends with a report, which needs a pretrained model and a corpus."""
     model = manifest.model
-    return model.pretrained is not None and not model.from_scratch and manifest.data.own is None
+    return model.pretrained is not None and not model.is_pretraining and manifest.data.own is None
 
 
 def generate_answers(model: Any, manifest: RunManifest, assets: Path, deadline: float = math.inf) -> list[str]:

@@ -9,7 +9,6 @@ from collections.abc import Sequence
 from geo_diloco.manifest import (
     AdaptiveSpec,
     DataSpec,
-    InnerSpec,
     LoraSpec,
     ModelSpec,
     RowSpec,
@@ -31,6 +30,9 @@ _ROW_COMMENTS = {
 def manifest_text(manifest: RunManifest, heading: str, epoch_tokens: int) -> str:
     inner = manifest.inner
     passes = "of all learners together" if manifest.data.own else epochs_text(manifest.stop.tokens / epoch_tokens)
+    if not manifest.stop.tokens:
+        passes = "no limit, until `finish --cooldown`"
+    adapts = manifest.adaptive or AdaptiveSpec()
     lines = [
         f"# {heading}",
         "# `geo-diloco init` without options writes a manifest with the other settings.",
@@ -43,8 +45,8 @@ def manifest_text(manifest: RunManifest, heading: str, epoch_tokens: int) -> str
         ),
         _line("learning_rate", manifest.inner.learning_rate, "the peak"),
         _line("schedule", manifest.inner.schedule, "how the learning rate decays"),
-        _line("betas", manifest.adaptive and manifest.adaptive.betas),
-        _line("weight_decay", None if inner.weight_decay == InnerSpec.weight_decay else inner.weight_decay),
+        *([_line("betas", inner.betas)] if adapts.betas else _changed_lines(inner, "betas")),
+        *_changed_lines(inner, "weight_decay", "gradient_clip"),
         _line("warmup_steps", manifest.inner.warmup_steps),
         _line("final_share", manifest.inner.final_share, "last learning rate, as a share of the peak"),
         "\n[sync]",
@@ -54,18 +56,26 @@ def manifest_text(manifest: RunManifest, heading: str, epoch_tokens: int) -> str
             "steps between merges of a fragment; raise it for slow links",
         ),
         _line("num_fragments", manifest.sync.num_fragments),
-        _line("merge", manifest.adaptive and manifest.adaptive.merge),
-        *(_outer_lines(manifest) if manifest.rules().keeps_quality else ()),
+        *([_line("merge", manifest.sync.merge)] if adapts.merge else _changed_lines(manifest.sync, "merge")),
+        *_changed_lines(manifest.sync, "quorum", "grace", "grace_gamma", "defences"),
+        *_outer_lines(manifest),
         *_codec_lines(manifest),
         "\n[stop]",
         _line("tokens", manifest.stop.tokens, f"{passes}; `minutes` and `commits` can also end a run"),
         "\n[evaluation]",
         _line("every_seconds", manifest.evaluation.every_seconds, "how often the held-out loss is measured"),
         _line("sequences", manifest.evaluation.sequences),
+        *_changed_lines(manifest.evaluation, "keep_every", "prompts"),
         '# prompts = ["Who are you?"]  # the dashboard shows how the answers change',
         *(_adaptive_lines(manifest.adaptive) if manifest.adaptive else ()),
     ]
     return "\n".join(filter(None, lines)) + "\n"
+
+
+def _changed_lines(section: object, *names: str) -> list[str]:
+    """Return the lines of those settings that differ from their defaults."""
+    values = {name: getattr(section, name) for name in names}
+    return [_line(name, value) for name, value in values.items() if value != getattr(type(section), name)]
 
 
 def _name_lines(manifest: RunManifest) -> list[str]:
@@ -241,6 +251,7 @@ def _model_lines(model: ModelSpec) -> list[str]:
         _line("architecture", model.architecture, "its class in transformers"),
         _line("labels", model.labels or None),
         _line("from_scratch", model.from_scratch or None, "random weights"),
+        _line("continues_pretraining", model.continues_pretraining or None, "fits its fleet like a run from scratch"),
         *(_lora_lines(model.lora) if model.lora else ()),
     ]
 

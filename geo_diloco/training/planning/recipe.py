@@ -26,6 +26,7 @@ from geo_diloco.manifest import (
     OuterSpec,
     PeerId,
     RunManifest,
+    ScheduleName,
     StopSpec,
     SyncSpec,
 )
@@ -122,6 +123,9 @@ class RecipeOptions:
     """The number of learners that share the token budget."""
     gpus: int | None = None
     """The GPUs of a learner that is a site."""
+    schedule: ScheduleName | None = None
+    earlier: RunManifest | None = None
+    """The settings of the run whose model this one begins with."""
 
     @property
     def fixes_budget(self) -> bool:
@@ -145,10 +149,14 @@ class Recipe:
     has_own_rate: bool = False
     has_own_budget: bool = False
     """Whether the user chose the learning rate, and the budget."""
+    is_endless: bool = False
+    """Whether the run lasts until `finish`. The manifest's budget then serves only the estimates."""
+    earlier: RunManifest | None = None
+    """The stage whose settings it has taken over."""
 
     @property
     def is_fine_tune(self) -> bool:
-        return self.manifest.model.pretrained is not None and not self.manifest.model.from_scratch
+        return not self.manifest.model.is_pretraining
 
     def adaptive_manifest(self) -> RunManifest:
         """Return the manifest with what adapts: H and the codecs to the links, and `_fleet_settings`."""
@@ -162,10 +170,12 @@ class Recipe:
         names = set(ADAPTIVE_SECTIONS)
         if self.manifest.inner.optimizer == "muon":  # it needs its momentum at any number of learners
             names.remove("betas")
-        if self.has_own_budget:
+        if self.has_own_budget or self.is_endless:
             names.remove("tokens")
         if self.has_own_rate:
             names.remove("learning_rate")
+        if self.earlier is not None:
+            names &= {"tokens", *(self.earlier.adaptive or AdaptiveSpec()).names()}
         return names
 
     @property
@@ -261,6 +271,8 @@ def make_recipe(
     recipe = _corpus_recipe(model, data, wishes, advice or DataAdvice(), on_gpu=on_gpu, note=note)
     recipe = replace(recipe, learners=wishes.learners, has_own_rate=wishes.learning_rate is not None)
     recipe = replace(recipe, has_own_budget=wishes.fixes_budget, gpus=wishes.gpus)
+    is_endless = recipe.manifest.inner.schedule == "constant" and not wishes.fixes_budget
+    recipe = replace(recipe, is_endless=is_endless, earlier=_stage_before(recipe.manifest, wishes))
     return _without_corpus(recipe, data) if wishes.own_data else recipe
 
 
@@ -514,7 +526,44 @@ def choose_settings(
     `trained` is the number of trained parameters, if some of `parameters` are frozen.
     """
     wishes = wishes or RecipeOptions()
-    continues = base.model.pretrained is not None and not base.model.from_scratch
+    earlier = _stage_before(base, wishes)
+    if earlier is not None:
+        base = replace(base, model=replace(base.model, continues_pretraining=earlier.model.is_pretraining))
+    manifest = _new_settings(base, parameters, corpus_tokens, on_gpu=on_gpu, wishes=wishes, trained=trained)
+    if earlier is not None:
+        manifest = _with_settings_of(earlier, manifest, wishes)
+    if wishes.schedule is None:
+        return manifest
+    return replace(manifest, inner=replace(manifest.inner, schedule=wishes.schedule))
+
+
+def _stage_before(manifest: RunManifest, wishes: RecipeOptions) -> RunManifest | None:
+    """Return the earlier run if its settings suit this one, because both train all weights on plain text."""
+    earlier = wishes.earlier
+    if earlier is None or manifest.model.lora or manifest.model.from_scratch or manifest.data.chat:
+        return None
+    has_chats = earlier.data.chat is not None and not earlier.data.own
+    return None if earlier.model.lora or earlier.script or has_chats else earlier
+
+
+def _with_settings_of(earlier: RunManifest, manifest: RunManifest, wishes: RecipeOptions) -> RunManifest:
+    """Take over how the earlier stage trained. Another length of sequences keeps the tokens of a step."""
+    length = wishes.sequence_length or earlier.data.sequence_length
+    batch = max(1, earlier.data.batch_size * earlier.data.sequence_length // length)
+    return replace(
+        manifest,
+        data=replace(manifest.data, sequence_length=length, batch_size=batch),
+        inner=replace(earlier.inner, learning_rate=wishes.learning_rate or earlier.inner.learning_rate),
+        sync=earlier.sync,
+        outer=earlier.outer,
+        evaluation=replace(earlier.evaluation, keep_at=0),
+    )
+
+
+def _new_settings(
+    base: RunManifest, parameters: int, corpus_tokens: int, *, on_gpu: bool, wishes: RecipeOptions, trained: int | None
+) -> RunManifest:
+    continues = not base.model.is_pretraining
     is_small = parameters < SMALL_PARAMETERS
     length, step_tokens = (1024, GPU_STEP_TOKENS) if on_gpu else (128, 1024) if is_small else (256, 512)
     budget = _token_budget(parameters, corpus_tokens, step_tokens, wishes, continues=continues)
@@ -533,7 +582,8 @@ def choose_settings(
     if continues:
         rate = min(1e-4, rate / 6) * (batch * length / 8192) ** 0.5  # noisy small steps undo pretraining
     if use_muon:
-        rate *= MUON_RATE_FACTOR * (SHORT_RUN_RATE_FACTOR if steps < SHORT_RUN_STEPS else 1)
+        decays_soon = steps < SHORT_RUN_STEPS and wishes.schedule != "constant"
+        rate *= MUON_RATE_FACTOR * (SHORT_RUN_RATE_FACTOR if decays_soon else 1)
     lora = base.model.lora
     if lora:
         rate = adapter_rate(steps, parameters) * rank_factor(lora)

@@ -1,0 +1,65 @@
+"""`init` for a run without an end, and for the stage that follows a run."""
+
+import json
+from dataclasses import replace
+
+import pytest
+
+import geo_diloco
+from geo_diloco.config import load_manifest
+from geo_diloco.errors import ConfigError
+from geo_diloco.node import amend
+from tests.support.model_folders import save_folder
+from tests.support.small_run import command
+
+
+@pytest.fixture
+def first(tmp_path):
+    """The manifest of a run from scratch with a constant rate."""
+    for name in ("corpus", "prose"):
+        (tmp_path / f"{name}.txt").write_text("".join(f"line {n} of the {name}\n" for n in range(20_000)))
+    model = save_folder(tmp_path / "tiny")
+    flags = "--from-scratch", "--data", tmp_path / "corpus.txt", "--device", "cpu", "--schedule", "constant"
+    assert "lasts until `finish --cooldown`" in command("init", tmp_path / "first.toml", "--model", model, *flags)
+    return tmp_path / "first.toml"
+
+
+def test_a_constant_rate_needs_no_end(first):
+    manifest = load_manifest(first)
+    assert (manifest.inner.schedule, manifest.stop.tokens, manifest.stop.minutes) == ("constant", 0, 0)
+    assert manifest.adaptive.tokens is None
+    assert manifest.rules().is_from_scratch
+
+
+def test_a_snapshot_needs_a_run(tmp_path):
+    with pytest.raises(ConfigError, match="--snapshot has no meaning without --from"):
+        command("init", tmp_path / "run.toml", "--snapshot", "best")
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("direct_peers")
+def test_the_next_stage_has_the_amended_settings_and_says_what_differs(first, tmp_path):
+    with geo_diloco.found(first, run_dir=tmp_path / "founder"):
+        amend(str(tmp_path / "founder"), ["learning_rate=0.0077", "keep_every=2M"])
+    earlier = load_manifest(first)
+    flags = "--from", tmp_path / "founder", "--device", "cpu"
+
+    said = command("init", tmp_path / "next.toml", *flags, "--data", tmp_path / "prose.txt", "--snapshot", 0)
+    later = load_manifest(tmp_path / "next.toml")
+    assert later.inner == replace(earlier.inner, learning_rate=0.0077)
+    assert later.inner.optimizer == "muon"
+    assert (later.sync, later.outer, later.evaluation.keep_every) == (earlier.sync, earlier.outer, 2_000_000)
+    assert later.adaptive == replace(earlier.adaptive, learning_rate=None)
+    assert later.rules().is_from_scratch and not later.model.from_scratch
+    assert json.loads(next(tmp_path.glob("next-from-*/geo_diloco.json")).read_text())["commit"] == 0
+    assert [line.split(":")[0].strip() for line in said.splitlines() if " -> " in line] == ["data.sources"]
+
+    said = command("init", tmp_path / "anneal.toml", *flags, "--schedule", "linear", "--tokens", "1M")
+    assert load_manifest(tmp_path / "anneal.toml").data.source == earlier.data.source
+    assert 'inner.schedule: "constant" -> "linear"' in said
+    assert "stop.tokens: 0 -> 1000000" in said
+
+    said = command("init", tmp_path / "tune.toml", *flags, "--data", "example", "--lora")
+    assert "planned anew" in said
+    assert 'inner.optimizer: "muon" -> "adamw"' in said
+    assert not load_manifest(tmp_path / "tune.toml").rules().is_from_scratch
