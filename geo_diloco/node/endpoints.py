@@ -4,17 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import replace
-from functools import partial
 from typing import Any, Protocol
 
 from geo_diloco.common.description import Description
 from geo_diloco.common.machine_settings import NO_HOST
 from geo_diloco.common.observability import Counters
-from geo_diloco.common.proxies import ConnectError
 from geo_diloco.common.wording import text_of
 from geo_diloco.errors import ConfigError, RefusedError, TransferError
 from geo_diloco.manifest import Digest, PeerId, Seq
-from geo_diloco.node.addresses.settings import http_address, listen_host, relay_of
+from geo_diloco.node.addresses.settings import http_address, listen_host
 from geo_diloco.node.backup.scheduler import BackupScheduler
 from geo_diloco.node.context import NodeContext
 from geo_diloco.node.folder.corpus_summary import read_summary
@@ -34,6 +32,7 @@ from geo_diloco.node.services.compaction import Compactor
 from geo_diloco.node.services.history import TrainingHistory, learning_rate
 from geo_diloco.node.services.locator import PeerLocator, directory_status
 from geo_diloco.node.services.progress import ProgressLogger
+from geo_diloco.node.services.relays import RelayService
 from geo_diloco.node.services.snapshots import SnapshotKeeper
 from geo_diloco.node.startup.contacts import ContactBook
 from geo_diloco.protocol.chain.ledger import SERIES_MAX
@@ -160,6 +159,7 @@ class Endpoints:
             kept_free=8 * sum(ctx.layout.num_elements),  # a snapshot: weights and momentum in float32
         )
         self._server.versions.feature = self._newest_feature
+        self.relays = RelayService(ctx, self._server)
 
     @property
     def has_begun(self) -> bool:
@@ -181,28 +181,20 @@ class Endpoints:
         """Start the HTTP server and return its port. If `port` is taken and the user did not choose it, use any."""
         config = self._ctx.config
         host = listen_host(config, self._ctx.identity.peer_id)
-        relay = relay_of(config)
         try:
             bound = await self._server.start(host, 0 if config.host == NO_HOST else port)
         except ConfigError:
-            is_any_port_fine = relay is not None and "port" not in config.model_fields_set
+            is_any_port_fine = bool(config.relay) and "port" not in config.model_fields_set
             if config.port and not is_any_port_fine:
                 raise
             bound = await self._server.start(host, 0)
-        self.address = self._server.auth.address = http_address(config, bound, self._ctx.identity.peer_id)
-        if relay is not None:
-            await self._server.register(relay, partial(self._log_relay, relay.endpoint))
+        self.address = await self.relays.start() or http_address(config, bound, self._ctx.identity.peer_id)
+        self._server.auth.address = self.address
         return bound
 
     def relay_problem(self) -> str:
         relay = self._server.relay_status()
         return relay.problem if relay else ""
-
-    def _log_relay(self, endpoint: str, failure: ConnectError | None) -> None:
-        if failure is None:
-            self._ctx.log.note("relay", f"accepting connections through the relay at {endpoint}", resolves=("relay",))
-        else:
-            self._ctx.log.note("relay", f"{endpoint}: {failure}; trying again", level="warning")
 
     def begin(self, node: ServedNode) -> None:
         """Answer requests from `node`, whose state machine has loaded the chain."""
