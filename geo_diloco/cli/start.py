@@ -85,19 +85,20 @@ def extend(
     ] = None,
     *,
     settings: Annotated[
-        list[str],
+        list[str] | None,
         typer.Option(
             "--set",
             metavar="NAME=VALUE",
             help="A new total of tokens, minutes or commits, and anything else that `amend` takes. Repeatable.",
         ),
-    ],
+    ] = None,
     group: GroupFlag = None,
     detach: Detach = False,
     as_json: Annotated[bool, typer.Option("--json", help="Print the invite and addresses as one JSON object.")] = False,
 ) -> None:
     """Reopen a finished run and serve it, as `start` does (owner only).
 
+    After `finish --cooldown`, it goes on from before the cooldown, at the full rate.
     Learners join again with their old invites. For new data, use `init --from` instead.
     """
     from geo_diloco.node import extend as extend_run
@@ -118,7 +119,7 @@ def extend(
             stop_talking()
             return options.confirm_warning(warning, "Extend the run anyway?")
 
-        stop = extend_run(folder, settings, confirm=confirm)
+        stop = extend_run(folder, settings or (), confirm=confirm)
     limits = [
         f"{value:,g} {name}" if name == "minutes" else f"{value:,} {name}"
         for name, value in vars(stop).items()

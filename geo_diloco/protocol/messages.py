@@ -264,6 +264,8 @@ class Amendment:
     """How progress is rescaled to a changed stop rule. The syncer computes this, not the owner."""
     order: str
     """The `AmendmentOrder` as the owner signed it. A handler has verified that it matches this entry."""
+    first_share: int = field(default=0, metadata=OPTIONAL, repr=False)
+    """As in `Amended`. The syncer sets this too."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -585,6 +587,8 @@ class ShareGrant:
     shares: tuple[ShareCursor, ...]
     withheld: bool = field(default=False, metadata=OPTIONAL, repr=False)
     """The learner is suspect: it gets no shares and should not wait for any."""
+    amendment: int = field(default=0, metadata=OPTIONAL, repr=False)
+    """The number of the last amendment of the weights, without which the learner would read these shares wrongly."""
 
 
 # ---- merging: effects and events that also travel between the syncer and its collectors ------------------------

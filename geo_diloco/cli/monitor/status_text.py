@@ -125,7 +125,11 @@ def _loss_lines(status: RunStatus, *, verbose: bool = False) -> list[str]:
     if reported := status.reported_values:
         lines.append("reported by the learners (median):")
         lines += [f"  {plain_text(name)}: {value:.4g}" for name, value in reported.items()]
-    return lines + ([f"warning: {status.loss_warning[:400]}"] if status.loss_warning else [])
+    if status.loss_warning:
+        lines.append(f"warning: {status.loss_warning[:400]}")
+    if status.loss_files:
+        lines.append(status.loss_files[:2000])
+    return lines
 
 
 def _loss_age(status: RunStatus) -> str:

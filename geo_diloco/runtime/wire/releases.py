@@ -62,6 +62,7 @@ FEATURES = (
     RunFeature(
         "kept snapshots", "0.14.0", lambda manifest, rules: rules.evaluation.keep_every or rules.evaluation.keep_at
     ),
+    RunFeature("a weight of 0", "0.14.0", lambda manifest, rules: 0 in manifest.data.weights()),
 )
 """The features, oldest first. Add a row for each setting, entry or message that earlier releases would reject."""
 

@@ -483,6 +483,7 @@ class RunStatus(_StatusModel):
     loss_warning: str = ""  # set while the held-out loss is far above its best, or not finite
     loss_problem: str = ""  # `loss_warning` without its remedy; empty before 0.4.0
     kept: KeptInfo | None = None  # the snapshots that this server keeps for good
+    loss_files: str = ""  # with `loss_warning`: names the files that were read just before the rise
     rollback: int = 0  # the entry at which the last complete rollback began
     rollback_progress: str = ""  # on the syncer: what merging waits for, from a rollback order to the next merge
     rollback_error: str = ""  # why this peer could not carry out the last rollback order
@@ -676,7 +677,12 @@ def rule_infos(rules: RunRules, amended: tuple[Amended, ...]) -> dict[str, RuleI
     values = {name: getattr(getattr(rules, section), name) for section, names in SECTIONS.items() for name in names}
     values |= {"codec_up": codec_text(rules.codec_up), "codec_down": codec_text(rules.codec_down)}
     values["codec_up_choices"] = ",".join(map(codec_text, rules.codec_up_choices))
+    values = {name: _list_text(value) if isinstance(value, tuple) else value for name, value in values.items()}
     return {name: RuleInfo(value=values[name], amended_at=since.get(name)) for name in AMENDABLE}
+
+
+def _list_text(values: tuple[float | str, ...]) -> str:
+    return ",".join(each if isinstance(each, str) else f"{each:g}" for each in values)
 
 
 def _election(election: ElectionStatus, lease_ms: int | None) -> ElectionInfo:
