@@ -249,6 +249,13 @@ class SeatsWithdrawn:
 
 
 @dataclass(frozen=True, slots=True)
+class RelayMissed:
+    """Whether one of this peer's relays is down, or was so recently that other peers may not be back yet."""
+
+    is_missed: bool
+
+
+@dataclass(frozen=True, slots=True)
 class StandbyDialled:
     """The result of `DialStandby`: whether that peer answered at its announced address."""
 
@@ -655,6 +662,7 @@ Event = (
     | Sighted
     | StandbyDialled
     | SeatsWithdrawn
+    | RelayMissed
     | SyncerGone
     | DrainAsked
     | HandoverAsked

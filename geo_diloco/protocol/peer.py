@@ -64,6 +64,7 @@ from geo_diloco.protocol.events import (
     SampleTaken,
     Saved,
     Sealed,
+    RelayMissed,
     SeatsWithdrawn,
     SharesRead,
     Sighted,
@@ -340,7 +341,7 @@ class PeerMachine:
                 return chain.replaced(event)
             case EntryLost():
                 return chain.entry_lost(event, now)
-            case Tick() | VotePersisted() | Sighted() | StandbyDialled() | SeatsWithdrawn() | SyncerGone():
+            case Tick() | VotePersisted() | Sighted() | StandbyDialled() | SeatsWithdrawn() | SyncerGone() | RelayMissed():
                 return chain.handle_election_event(event, now)
             case DrainAsked():
                 return self._lifecycle.drain()
