@@ -54,6 +54,8 @@ class EventLog:
         """Topics that a command explains better by itself at present. They are logged at debug level."""
         self.owner_folder = ""
         """In a founder's log, its quoted folder, which replaces the placeholder RUN_DIR in advice."""
+        self.with_names: Callable[[str], str] = lambda text: text
+        """Replaces the peers' ids with their names on the stream. The file keeps the ids."""
         size = None if keep_history else LOG_SEGMENT_BYTES
         self._file = None if path is None else RotatingFile(path, segment_bytes=size, segments_kept=LOG_SEGMENTS_KEPT)
         self._lines: deque[bytes] = deque(maxlen=4096)
@@ -149,7 +151,7 @@ class EventLog:
         # ValueError: closed; RuntimeError: a signal handler interrupted a write to the same stream
         with suppress(OSError, ValueError, RuntimeError):
             if self._stream is not None:
-                line = printable(f"{record['topic']}: {hide_invites(shown)}")
+                line = printable(f"{record['topic']}: {self.with_names(hide_invites(shown))}")
                 print(f"{line}\n", end="", file=self._stream, flush=True)  # one write, so that threads do not mix lines
 
 

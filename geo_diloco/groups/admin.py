@@ -103,6 +103,7 @@ def list_members(folder: GroupFolder, warn: Callable[[str], None]) -> list[dict[
             {
                 "id": key,
                 "name": member.name,
+                "peers": member.peers,
                 "device": member.device,
                 "state": seen.state if seen.is_online else MemberState.OFFLINE,
                 "detail": seen.detail if seen.is_online else "",

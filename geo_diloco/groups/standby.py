@@ -6,6 +6,7 @@ import time
 from collections.abc import Callable
 
 from geo_diloco.config import PeerConfig, peer_config_from
+from geo_diloco.config.listen import offset_port
 from geo_diloco.errors import (
     BlobError,
     ConfigError,
@@ -148,6 +149,7 @@ class MemberStandby:
         folder = self._membership.standby_folder(announced.run)
         no_limits = dict.fromkeys((*LIMITS, "quota"), 0)  # its folder remembers those of an earlier `join`
         settings = no_limits | standby_settings(config)
+        settings["metrics"] = offset_port(config.metrics, 1) or "none"
         if not config.can_serve:
             settings["relay"] = announced.relay
         settings = {"host": "0.0.0.0" if config.announce else "127.0.0.1"} | settings
