@@ -24,6 +24,9 @@ TIMEOUT = timedelta(hours=1)
 """The timeout for a rank that hangs. One that exits is usually noticed at once, because its connections close."""
 LEADER_TIMEOUT = timedelta(days=3650)
 """The timeout for waiting on rank 0, which may wait for admission or stay paused indefinitely."""
+CONNECT_TIMEOUT = timedelta(seconds=20)
+"""torchrun's store listens before any worker starts, so one that does not answer has gone with its node."""
+STORE_TIMEOUT = timedelta(minutes=5)
 POLL_S = 0.1
 NOTE_AFTER_S = 30.0
 SLOT_BYTES = 1024
@@ -198,7 +201,9 @@ class NodeQueues:
 
     def __init__(self, host: str, port: int) -> None:
         with rank_failures():
-            self._store = dist.PrefixStore("geo_diloco/nodes", dist.TCPStore(host, port, is_master=False))
+            store = dist.TCPStore(host, port, is_master=False, timeout=CONNECT_TIMEOUT)
+        store.set_timeout(STORE_TIMEOUT)
+        self._store = dist.PrefixStore("geo_diloco/nodes", store)
         self.pulses = Pulses(self._store)
 
     def send(self, node: int, line: str) -> None:

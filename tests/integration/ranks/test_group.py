@@ -11,10 +11,12 @@ from unittest.mock import patch
 import pytest
 import torch.distributed as dist
 
+from geo_diloco.errors import RankError
 from geo_diloco.training.distributed import watchdog
 from geo_diloco.training.distributed.calls import RankCalls
-from geo_diloco.training.distributed.group import SLOT_BYTES, RankGroup
+from geo_diloco.training.distributed.group import SLOT_BYTES, NodeQueues, RankGroup
 from tests.support.forks import PYTHON
+from tests.support.ports import free_port
 from tests.support.torchrun import Torchrun, run_ranks
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
@@ -42,6 +44,12 @@ def exchange_messages() -> None:
 
 def test_messages_of_any_size_arrive_and_deferred_orders_keep_their_place() -> None:
     run_ranks(exchange_messages)
+
+
+def test_a_node_gives_up_on_a_store_that_has_gone(monkeypatch) -> None:
+    monkeypatch.setattr("geo_diloco.training.distributed.group.CONNECT_TIMEOUT", timedelta(seconds=1))
+    with pytest.raises(RankError, match="after 1000ms"):
+        NodeQueues("127.0.0.1", free_port())
 
 
 def wait_for_a_dead_rank() -> None:
