@@ -100,10 +100,14 @@ class SoakRig(FailoverRig):
                 self._join_or_leave()
             is_due = seconds > elapsed >= (len(self.failovers) + 0.5) * kill_s
             if is_due and self._killed_at is None and not self.why_unhealthy():
-                self._children.kill(self._running[self._syncer])
-                self._killed_at = time.monotonic()
-                self.failovers.append({"killed": self._syncer, "term": self._term, "at_s": round(elapsed)})
+                self.kill({"at_s": round(elapsed)})
             time.sleep(1.0)
+
+    def kill(self, when: dict[str, int]) -> None:
+        """Kill the syncer. `_observe` restarts it once another has committed."""
+        self._children.kill(self._running[self._syncer])
+        self._killed_at = time.monotonic()
+        self.failovers.append({"killed": self._syncer, "term": self._term, **when})
 
     def end(self) -> None:
         volunteers = [child for name, child in self._running.items() if name not in (*REACHABLE, *LEARNERS)]
@@ -132,7 +136,7 @@ class SoakRig(FailoverRig):
         self.longest_gap_s = max(self.longest_gap_s, now - self._committed_at)
         if now - self._committed_at > WAIT_LIMIT_S:
             raise LoggedFailure(f"no commit for {WAIT_LIMIT_S:.0f} s; the logs are in {self._folder}")
-        for name in (*REACHABLE, *LEARNERS):
+        for name in (*REACHABLE, *self.learners):
             with suppress(psutil.Error):
                 self.samples[name].append(sample(self._running[name].pid))
         try:

@@ -80,6 +80,8 @@ def measure_failover(*, num_kills: int, num_handovers: int, keep: Path | None, s
 class FailoverRig:
     """Start, kill and poll the processes of the failover benchmark."""
 
+    learners: tuple[str, ...] = LEARNERS
+
     def __init__(self, folder: Path, children: Children) -> None:
         self._folder = folder
         self._children = children
@@ -91,7 +93,7 @@ class FailoverRig:
         run = replace(run, election=ElectionSpec(one_machine=True))
         self._running["founder"], info = start_founder(self._children, self._folder, run, limit_s=limit_s)
         self._invite = info["invite"]
-        for name in (*REACHABLE[1:], *LEARNERS):
+        for name in (*REACHABLE[1:], *self.learners):
             self._start(name)
         self._children.wait_until(lambda: not self.why_unhealthy(), self.why_unhealthy, limit_s=limit_s)
 
@@ -146,7 +148,8 @@ class FailoverRig:
 
     def end(self) -> None:
         """Stop the learners, the standbys and finally the syncer, so that all end with the same chain."""
-        killed = self._children.end([self._running[name] for name in LEARNERS], signal.SIGTERM, limit_s=_LEAVE_S)
+        learners = [self._running[name] for name in self.learners]
+        killed = self._children.end(learners, signal.SIGTERM, limit_s=_LEAVE_S)
         self._children.wait_until(self._versions_agree, lambda: "peers hold different versions", limit_s=WAIT_LIMIT_S)
         serving, _ = self._serving()
         for name in sorted(REACHABLE, key=lambda each: each == serving):
@@ -183,7 +186,7 @@ class FailoverRig:
             if statuses[name].seq < status.seq - BEHIND_MAX:
                 return f"{name} is {status.seq - statuses[name].seq} entries behind"
         connected = sum(learner.connected for learner in status.learners)
-        return "" if connected >= len(LEARNERS) else f"{connected} learners are connected"
+        return "" if connected >= len(self.learners) else f"{connected} learners are connected"
 
     def _versions_agree(self) -> bool:
         return len({str(self.status(name).versions) for name in REACHABLE}) == 1
