@@ -12,10 +12,13 @@ from geo_diloco.cli.monitor.notices import keep_talking
 from geo_diloco.cli.monitor.status_text import amended_lines
 from geo_diloco.cli.options import answer, say
 from geo_diloco.cli.runs import OWNER, SERVERS, RunArgument, locate
+from geo_diloco.config.quantities import num_tokens
+from geo_diloco.errors import ConfigError
 from geo_diloco.protocol.amendments import CODECS, SECTIONS
 
 OwnerKey = Annotated[Path | None, typer.Option(help="The founder's key.pem. [default: the one in RUN_DIR]")]
-_SETTINGS = "; ".join([*(f"{', '.join(names)} ({section})" for section, names in SECTIONS.items()), ", ".join(CODECS)])
+_SECTIONS = {section: names for section, names in SECTIONS.items() if section != "cooldown"}
+_SETTINGS = "; ".join([*(f"{', '.join(names)} ({section})" for section, names in _SECTIONS.items()), ", ".join(CODECS)])
 
 
 def amend(
@@ -29,7 +32,7 @@ def amend(
     contacts: options.Contacts = None,
     wait: Annotated[bool, typer.Option(help="Wait until a majority of electors has stored the change.")] = True,
 ) -> None:
-    """Change a running run's stop rule, learning rate, interval or other settings (owner only).
+    """Change a running run's stop rule, learning rate, batch, mixture or other settings (owner only).
 
     If connected peers are too old for the change, it names them and, on a terminal, asks first.
     """
@@ -57,18 +60,32 @@ def amend(
 def finish(
     run: RunArgument = None,
     *,
+    cooldown: Annotated[
+        str | None,
+        typer.Option(metavar="TOKENS", help="First lower the learning rate to zero over this many tokens, such as 2B."),
+    ] = None,
     key: OwnerKey = None,
     contacts: options.Contacts = None,
     wait: Annotated[bool, typer.Option("--wait", help="Return only once the run is finished.")] = False,
 ) -> None:
-    """End a run now, after merging the learners' last work (owner only).
+    """End a run, now or after a cooldown, and merge the learners' last work (owner only).
 
-    `extend` can reopen it.
+    `extend` can reopen it, and then goes on from before the cooldown.
     """
     from geo_diloco.tools.admin.finish import finish as order
 
-    with keep_talking("finishing the run"):
-        outcome = order(locate(run, SERVERS if key else OWNER), key=key, contacts=contacts or (), wait=wait)
+    try:
+        tokens = 0 if cooldown is None else num_tokens(cooldown)
+    except ValueError as error:
+        raise ConfigError(f"--cooldown: {error}") from error
+    with keep_talking("finishing the run") as stop_talking:
+
+        def confirm(warning: str) -> bool:
+            stop_talking()
+            return options.confirm_warning(warning, "Cool the run down anyway?")
+
+        where = locate(run, SERVERS if key else OWNER)
+        outcome = order(where, key=key, contacts=contacts or (), wait=wait, cooldown=tokens, confirm=confirm)
     answer(outcome)
 
 

@@ -82,6 +82,14 @@ _TEMPLATES: dict[Code[*tuple[Any, ...]], str] = {
     Why.AMENDMENT_NUMBER_WRONG: "it is number {number}, and the next amendment of this run is number {expected}",
     Why.SCRIPT_SETS_RATE: "the learners' script sets this run's learning rate; change it there, or amend eta",
     Why.INTERVAL_FIXED: "the interval cannot change in lockstep",
+    Why.BATCH_FIXED: "the batch cannot change in lockstep, or where scripts load their own data",
+    Why.WEIGHTS_INVALID: "each weight must be from 0 to {high:g}, and one must be above 0",
+    Why.WEIGHTS_MISCOUNTED: "{count} weight(s) are given, and the run mixes {sources} source(s); give one for each",
+    Why.TOO_MANY_REWEIGHTINGS: "a run's weights can change {limit} times; go on with `geo-diloco init --from`",
+    Why.TOO_MANY_EXCLUDED: (
+        "the names of the excluded files may have {limit} characters in all; give their source a weight of 0, or go "
+        "on with `geo-diloco init --from`"
+    ),
     Why.AMENDMENT_PENDING: "amendment {number} is already being appended",
     Why.AMENDMENT_REFUSED: "amendment {number} is refused: {reason}",
     # Entries that cannot extend the chain

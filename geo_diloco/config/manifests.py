@@ -29,7 +29,9 @@ from geo_diloco.manifest import (
     CODEC_CHOICES_MAX,
     FORMAT_VERSION,
     ROW_CONDITION,
+    SOURCES_MAX,
     TOKEN_IDS_MAX,
+    WEIGHT_MAX,
     AdaptiveSpec,
     Asset,
     ChatSpec,
@@ -62,7 +64,6 @@ _SHARE = {"ge": 0.0, "le": 1.0}
 _NOT_EMPTY = {"min_length": 1, "max_length": 4096}
 _STORES_ANY_NAME = sys.platform not in ("win32", "darwin")
 _WINDOWS_DEVICE = re.compile(r"(con|prn|aux|nul|com\d|lpt\d)(\..*)?", re.IGNORECASE)
-SOURCES_MAX = 32
 LABELS_MAX = 4096
 DESCRIPTIONS_MAX = 1024
 _TEMPLATES = ("system", "prompt", "answer", "text")
@@ -115,18 +116,17 @@ _LIMITS: dict[type, dict[str, dict[str, Any]]] = {
         **{key: {"strict": False, "max_length": 64} for key in _NAME_LISTS},
         "files": {"strict": False},
     },
-    SourceSpec: {**_SOURCE_LIMITS, "weight": {"ge": 1e-6, "le": 1e6}},
+    SourceSpec: {**_SOURCE_LIMITS, "weight": {"ge": 0.0, "le": WEIGHT_MAX}},
     DataSpec: {
         **_SOURCE_LIMITS,
         "bos": {"description": "true or false"},
         "mix": {
             "strict": False,
             "max_length": SOURCES_MAX,
-            "description": f"up to {SOURCES_MAX} tables [[data.mix]], each with a source and a weight from 1e-6 to 1e6",
+            "description": f"up to {SOURCES_MAX} tables [[data.mix]], each with a source and a weight from 0 to 1e6",
         },
         "tokenizer": _NOT_EMPTY,
         "sequence_length": {"ge": 2, "le": 1 << 20},
-        "batch_size": {"ge": 1, "le": 1 << 16},
         "num_shares": {"ge": 1, "le": 100_000},
         "leased_shares": {"ge": 0, "le": 100_000},
         "test_source": _NOT_EMPTY,
@@ -529,6 +529,8 @@ def _data_conflicts(manifest: RunManifest, *, founded: bool) -> Iterator[tuple[s
     for key in (each.name for each in dataclasses.fields(SourceSpec) if data.mix and each.name != "weight"):
         if getattr(data, key) != getattr(DataSpec, key):
             yield f"data.{key}", getattr(data, key), "nothing beside [[data.mix]]; set it in each source's table"
+    if data.mix and not any(each.weight for each in data.mix):
+        yield "data.mix[0].weight", 0, "0 only while another source has a weight above 0"
     for i, each in enumerate(data.mix):
         if each.source in ("", "stdlib"):
             yield f"data.mix[{i}].source", each.source, "a file, folder, glob or URL"

@@ -48,6 +48,8 @@ MergeRule = Literal["rda", "rda-fragment", "mean"]
 EmbeddingRule = Literal["mean", "rda"]
 LateForm = Literal["base-relative", "paper"]
 CODEC_CHOICES_MAX = 8
+SOURCES_MAX = 32
+WEIGHT_MAX = 1e6
 ScheduleName = Literal["constant", "cosine", "linear"]
 
 OPTIONAL = {"optional": True}
@@ -141,6 +143,7 @@ class ModelSpec:
         """Whether the run, or its first stage, begins with the random weights of a language model."""
         has_random_weights = self.from_scratch or not (self.pretrained or self.factory)
         return has_random_weights or self.continues_pretraining
+
     seed: int = 0
     """The random seed for the initial weights."""
 
@@ -246,7 +249,7 @@ class SourceSpec:
 
     source: str = ""
     weight: float = 1.0
-    """The source's share of the sequences, relative to the other weights."""
+    """The source's share of the sequences, relative to the other weights. 0 leaves it out."""
     serve: bool = False
     text_field: str | None = None
     messages_field: str | None = None
@@ -618,6 +621,7 @@ class RunManifest:
             The settings without the model and the data source.
         """
         keeps_quality = self.script is None and self.adaptive is not None and self.adaptive.mu is not None
+        is_from_scratch = keeps_quality and self.model.is_pretraining
         return RunRules(
             inner=self.inner,
             sync=self.sync,
@@ -635,7 +639,9 @@ class RunManifest:
             codec_down=self.codec_down,
             adaptive=self._still_adaptive(),
             keeps_quality=keeps_quality,
-            is_from_scratch=keeps_quality and self.model.is_pretraining,
+            is_from_scratch=is_from_scratch,
+            is_open_ended=is_from_scratch and self.inner.schedule == "constant" and self.stop == StopSpec(),
+            data=DataRules(batch_size=self.data.batch_size, weights=tuple(each.weight for each in self.data.mix)),
             script=self.script,
             ends_with_scripts=self.data.own == "script",
         )
@@ -650,6 +656,27 @@ class RunManifest:
         if any(asset.name == BUDGET_ASSET for asset in self.assets):
             kept["tokens"] = self.stop.tokens
         return AdaptiveSpec(**kept) if kept else None
+
+
+@dataclass(frozen=True, kw_only=True)
+class DataRules:
+    """The settings of the data that the owner can amend."""
+
+    batch_size: int = 0
+    weights: tuple[float, ...] = ()
+    """The weight of each source. Empty without a mixture."""
+    exclude: tuple[str, ...] = ()
+    """The files that are left out."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Cooldown:
+    """The end of a run, in which the learning rate falls to zero."""
+
+    cooldown_from: int = 0
+    """The `keep_at` of the snapshot from before it; 0 without a cooldown."""
+    progress: float | None = None
+    """The run's progress when it began."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -680,6 +707,10 @@ class RunRules:
     """The manifest describes one machine's training, whose quality the plan keeps. `adaptive.mu` says so."""
     is_from_scratch: bool = field(default=False, metadata=OPTIONAL, repr=False)
     """That training begins with random weights."""
+    is_open_ended: bool = field(default=False, metadata=OPTIONAL, repr=False)
+    """Its manifest has a constant rate and no stop rule."""
+    data: DataRules = field(default=DataRules(), metadata=OPTIONAL, repr=False)
+    cooldown: Cooldown = field(default=Cooldown(), metadata=OPTIONAL, repr=False)
     script: ScriptSpec | None = field(default=None, metadata=OPTIONAL, repr=False)
     ends_with_scripts: bool = field(default=False, metadata=OPTIONAL, repr=False)
     """The learners' scripts bring the data, so the run is over when they are."""

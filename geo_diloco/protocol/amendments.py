@@ -3,8 +3,8 @@
 The rules in force are a pure function of the manifest and the chain's amendments and plan, so all peers with the same
 entries use the same rules. An amendment is numbered and names its run and branch, so it cannot be replayed elsewhere.
 
-A ledger keeps only the amendments that still determine a value, each with the owner's signature. A snapshot can
-therefore carry them without its author being trusted.
+A ledger keeps only the amendments that still determine a value or the order of the data, each with the owner's
+signature. A snapshot can therefore carry them without its author being trusted.
 """
 
 from __future__ import annotations
@@ -13,9 +13,20 @@ import dataclasses
 import typing
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import Any, NamedTuple
 
-from geo_diloco.manifest import CODEC_CHOICES_MAX, OPTIONAL, BranchId, CodecSpec, PeerId, RunId, RunRules, Seq
+from geo_diloco.manifest import (
+    CODEC_CHOICES_MAX,
+    OPTIONAL,
+    SOURCES_MAX,
+    WEIGHT_MAX,
+    BranchId,
+    CodecSpec,
+    PeerId,
+    RunId,
+    RunRules,
+    Seq,
+)
 from geo_diloco.manifest.codecs import DENSITY_MAX, DENSITY_MIN
 from geo_diloco.protocol.access import AccessPolicy, why_not_policy
 from geo_diloco.protocol.plan import PLANNED_CODEC, FleetPlan, rules_with_plan
@@ -25,6 +36,9 @@ FIRST_VERSION = "0.1.0"
 """The first release. It is also assumed for a peer that states none. Such peers speak wire version 5 or 6."""
 _MESSAGE_INTEGER_MAX = (1 << 53) - 1
 """The largest integer in a message. A manifest allows larger ones."""
+REWEIGHTINGS_MAX = 100
+EXCLUDED_CHARACTERS_MAX = 4096
+"""With these limits, the amendments that a ledger keeps fit into a snapshot."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -74,6 +88,14 @@ class Changes:
     access: AccessPolicy | None = dataclasses.field(default=None, metadata=OPTIONAL)
     keep_every: int | None = _amendable("evaluation", since="0.14.0", ge=0, le=1 << 62)
     keep_at: int | None = _amendable("evaluation", since="0.14.0", ge=0, le=1 << 62)
+    batch_size: int | None = _amendable("data", since="0.14.0", ge=1, le=1 << 16)
+    weights: tuple[float, ...] | None = _amendable("data", since="0.14.0")
+    exclude: tuple[str, ...] | None = _amendable("data", since="0.14.0")
+    """The complete new list."""
+    cooldown_from: int | None = _amendable("cooldown", since="0.14.0", ge=0, le=1 << 62)
+    """Only `finish` and `extend` set this."""
+    restore: int | None = dataclasses.field(default=None, metadata=OPTIONAL, repr=False)
+    """In an extension: the founder's snapshot from which the run goes on."""
 
     def given(self) -> dict[str, Any]:
         """Return the changed settings by name."""
@@ -164,15 +186,40 @@ class Amended:
     stretch: Stretch
     order: str
     """The `AmendmentOrder` with the owner's signature."""
+    first_share: int = dataclasses.field(default=0, metadata=OPTIONAL, repr=False)
+    """If it changes the weights: the first share that had never been leased, and that they therefore apply to."""
+
+
+class Reweighting(NamedTuple):
+    """A mixture's weights from one share on."""
+
+    first_share: int
+    weights: tuple[float, ...]
+
+
+class DataChanges(NamedTuple):
+    """What the amendments make a loader read."""
+
+    reweightings: tuple[Reweighting, ...] = ()
+    excluded: frozenset[str] = frozenset()
+
+
+def data_changes(amended: tuple[Amended, ...]) -> DataChanges:
+    reweightings = (Reweighting(each.first_share, each.changes.weights) for each in amended if each.changes.weights)
+    excluded = next((each.changes.exclude for each in reversed(amended) if each.changes.exclude is not None), ())
+    return DataChanges(tuple(reweightings), frozenset(excluded))
 
 
 def with_amendment(amended: tuple[Amended, ...], new: Amended) -> tuple[Amended, ...]:
-    """Append `new`, and drop the earlier amendments whose values have all been overridden."""
+    """Append `new`, and drop the earlier amendments whose values have all been overridden.
+
+    Earlier weights stay, because they decide how far each source has been read.
+    """
     kept = [new]
     decided = set(new.changes.given())
     for each in reversed(amended):
         names = each.changes.given().keys()
-        if names - decided:
+        if names - decided or each.changes.weights:
             kept.append(each)
         decided |= names
     return tuple(reversed(kept))
@@ -198,6 +245,9 @@ def rules_at(rules: RunRules, amended: tuple[Amended, ...], plan: FleetPlan | No
     rules = rules_with_plan(rules, plan)
     for each in amended:
         rules = rules_after(rules, each.changes)
+        if each.changes.cooldown_from is not None:
+            began_at = each.stretch.progress if each.changes.cooldown_from else None
+            rules = replace(rules, cooldown=replace(rules.cooldown, progress=began_at))
     return rules
 
 
@@ -207,6 +257,9 @@ def rules_after(rules: RunRules, changes: Changes) -> RunRules:
     if rules.adaptive is not None:
         fixed = dict.fromkeys(name for name in rules.adaptive.names() if name in given)
         rules = replace(rules, adaptive=replace(rules.adaptive, **fixed))
+    if changes.batch_size is not None and rules.data.batch_size:
+        sequence_length = rules.tokens_per_step // rules.data.batch_size
+        rules = replace(rules, tokens_per_step=sequence_length * changes.batch_size)
     for section, names in SECTIONS.items():
         values = {name: given[name] for name in names if name in given}
         if values:
@@ -261,7 +314,28 @@ def why_not_changes(changes: Changes) -> Reason | None:
             if setting.at_limit is not None:
                 return setting.at_limit()
             return Why.VALUE_OUT_OF_RANGE(name, given[name], *_range_of(setting))
+    if changes.weights is not None and not _are_weights(changes.weights):
+        return Why.WEIGHTS_INVALID(WEIGHT_MAX)
+    if sum(1 + len(name) for name in changes.exclude or ()) > EXCLUDED_CHARACTERS_MAX:
+        return Why.TOO_MANY_EXCLUDED(EXCLUDED_CHARACTERS_MAX)
     return None if changes.access is None else why_not_policy(changes.access)
+
+
+def why_not_data(changes: Changes, rules: RunRules, amended: tuple[Amended, ...]) -> Reason | None:
+    """Return why a run with these rules and amendments can't change its batch or its weights so, or None."""
+    if changes.batch_size is not None and (rules.sync.lockstep or rules.ends_with_scripts):
+        return Why.BATCH_FIXED()
+    if changes.weights is None:
+        return None
+    if len(changes.weights) != len(rules.data.weights):
+        return Why.WEIGHTS_MISCOUNTED(len(changes.weights), len(rules.data.weights))
+    if len(data_changes(amended).reweightings) >= REWEIGHTINGS_MAX:
+        return Why.TOO_MANY_REWEIGHTINGS(REWEIGHTINGS_MAX)
+    return None
+
+
+def _are_weights(weights: tuple[float, ...]) -> bool:
+    return len(weights) <= SOURCES_MAX and any(weights) and all(0 <= each <= WEIGHT_MAX for each in weights)
 
 
 def _is_block(size: int) -> bool:

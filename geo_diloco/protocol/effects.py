@@ -287,6 +287,8 @@ class ReadShares:
     shares: tuple[ShareCursor, ...]
     connected: bool
     """Whether the learner is connected to a syncer that can grant more shares."""
+    amendment: int = field(default=0, metadata=OPTIONAL, repr=False)
+    """As in `ShareGrant`."""
 
 
 @dataclass(frozen=True, slots=True)

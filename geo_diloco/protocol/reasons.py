@@ -84,6 +84,11 @@ class Why:
     AMENDMENT_NUMBER_WRONG = Code[int, int]("number", "expected")
     SCRIPT_SETS_RATE = Code[()]()
     INTERVAL_FIXED = Code[()]()
+    BATCH_FIXED = Code[()]()
+    WEIGHTS_INVALID = Code[float]("high")
+    WEIGHTS_MISCOUNTED = Code[int, int]("count", "sources")
+    TOO_MANY_REWEIGHTINGS = Code[int]("limit")
+    TOO_MANY_EXCLUDED = Code[int]("limit")
     AMENDMENT_PENDING = Code[int]("number")
     AMENDMENT_REFUSED = Code[int, Text]("number", "reason")
 

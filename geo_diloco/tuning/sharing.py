@@ -11,6 +11,8 @@ from math import inf
 from geo_diloco.manifest import AdaptiveSpec, PeerId, RunRules
 from geo_diloco.protocol.plan import FleetPlan
 
+TOKENS_PER_PARAMETER = 20
+"""The usual budget of a run from scratch."""
 STEPS_ENOUGH = 1200
 """A learner that takes this many steps gains little from smaller ones."""
 MERGES_ENOUGH = 24

@@ -12,7 +12,7 @@ from dataclasses import replace
 from math import inf
 from statistics import fmean, median_high, median_low
 
-from geo_diloco.manifest import MonoMs, PeerId, RunRules, Term
+from geo_diloco.manifest import MonoMs, PeerId, RunRules, StopSpec, Term
 from geo_diloco.protocol.events import PlanProposed
 from geo_diloco.protocol.peer import PeerMachine
 from geo_diloco.protocol.plan import SAMPLES_MAX, FleetPlan, rules_with_plan
@@ -23,7 +23,7 @@ from geo_diloco.tuning.fitting import fitted, job_of, with_resting, with_schedul
 from geo_diloco.tuning.links import FleetLinks
 from geo_diloco.tuning.schedule import Job, Schedule, best_schedule, schedule_with
 from geo_diloco.tuning.scripts import is_settling
-from geo_diloco.tuning.sharing import TOLERANCE, is_short, manifest_plan
+from geo_diloco.tuning.sharing import TOKENS_PER_PARAMETER, TOLERANCE, is_short, manifest_plan
 
 REVIEW_MS = 500
 SETTLE_MS = 5_000
@@ -70,6 +70,7 @@ class Tuner:
         fleet = self._core.fleet(now)
         if fleet is None:
             return None
+        fleet = _with_horizon(fleet)
         self._review_at = MonoMs(now + REVIEW_MS)
         self._greetings = self._core.greetings_to_plan_for or 0
         if self._term is None or self._term.number != fleet.term:
@@ -263,6 +264,14 @@ class _Patience:
             self._sweeps = min(PATIENCE_MAX, 2 * self._sweeps)
         self._wanted_since = None
         self._has_raised = False
+
+
+def _with_horizon(fleet: FleetView) -> FleetView:
+    """Give a run without an end the usual budget to plan for. Its cooldown or extension then changes no plan."""
+    if not fleet.rules.is_open_ended:
+        return fleet
+    stop = StopSpec(tokens=TOKENS_PER_PARAMETER * fleet.num_elements)
+    return replace(fleet, rules=replace(fleet.rules, stop=stop), progress=0.0)
 
 
 def _lease_ms(rules: RunRules) -> int:

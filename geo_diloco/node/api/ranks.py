@@ -56,7 +56,7 @@ class DistributedPeer(Peer):
 
     def _open(self) -> None:
         self._files: RankFiles | None = None
-        self._masked_scale: float | None = None
+        self._batch_scale: float | None = None
         self._averager: GradientAverager | None = None
         self._is_finished = False
         self._has_left = False
@@ -107,8 +107,8 @@ class DistributedPeer(Peer):
 
     @property
     def loss_scale(self) -> float:
-        if self._masked_scale is not None:
-            return self._masked_scale
+        if self._batch_scale is not None:
+            return self._batch_scale
         rows = self._batches_per_step * self.manifest.data.batch_size
         return len(range(self.rank, rows, self.world_size)) * self.world_size / rows
 
@@ -169,7 +169,13 @@ class DistributedPeer(Peer):
 
         def read(_: object) -> NDArray[Any] | None:
             parts = list(islice(batches, self._batches_per_step))
-            return _narrowed(torch.cat(parts).numpy()) if len(parts) == self._batches_per_step else None
+            if len(parts) < self._batches_per_step:
+                return None
+            while sum(map(len, parts)) < self.world_size:  # the owner has lowered the batch
+                if (extra := next(batches, None)) is None:
+                    return None
+                parts.append(extra)
+            return _narrowed(torch.cat(parts).numpy())
 
         while (batch := self._call("peer.data", read)) is not None:
             whole = torch.from_numpy(batch.astype(np.int64))
@@ -177,7 +183,9 @@ class DistributedPeer(Peer):
             own = whole.tensor_split(self.world_size)[self.rank]
             if spec.chat is not None:
                 share = loss_weight(as_batch(own, spec)) / loss_weight(as_batch(whole, spec))
-                self._masked_scale = share * self.world_size
+            else:
+                share = len(own) / len(whole)
+            self._batch_scale = share * self.world_size
             yield own
 
     def _take_rows(self, num_rows: int, count: int) -> list[int]:

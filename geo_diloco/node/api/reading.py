@@ -80,7 +80,9 @@ class PeerReader:
         sizer = self._step_sizer(learner, parts=1) if adaptive else None
 
         def read(schedule: RunSchedule) -> Tensor:
-            return self._sequences(None if sizer is None else sizer.next_size(schedule.batch_size))
+            if sizer is None or schedule.batch_size is None:
+                return self._sequences(schedule.full_batch_size)
+            return self._sequences(sizer.next_size(schedule.batch_size))
 
         yield from self._until_stopped(read)
 
@@ -97,7 +99,9 @@ class PeerReader:
         splitter = StepSplitter(lambda: self._sequences(1), spec.sequence_length)
 
         def read(schedule: RunSchedule) -> Batch:
-            size = sizer.next_size(_planned_parts(schedule, spec.sequence_length))
+            planned = _planned_parts(schedule, spec.sequence_length)
+            full_size = SEQUENCE_PARTS * (schedule.full_batch_size or spec.batch_size)
+            size = full_size if planned is None else sizer.next_size(planned)
             sequences, rest = divmod(size, SEQUENCE_PARTS)
             if not rest:
                 sizer.size_scale = sizer.count_scale = 1.0

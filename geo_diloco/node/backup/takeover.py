@@ -50,4 +50,5 @@ def _signed_extension(ctx: NodeContext, header: EntryHeader) -> Amended | None:
         changes=wanted.changes,
         stretch=wanted.stretch,
         order=seal_amendment(order, ctx.identity),
+        first_share=wanted.first_share,
     )

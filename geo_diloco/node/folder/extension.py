@@ -21,6 +21,7 @@ class Extension:
     number: int
     changes: Changes
     stretch: Stretch
+    first_share: int = 0
 
 
 def write_extension(folder: RunDir, extension: Extension) -> None:

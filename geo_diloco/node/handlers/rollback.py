@@ -1,6 +1,7 @@
 """Warns if the held-out loss jumps, and carries out the owner's order to restore an archived snapshot.
 
 Cancelling an interrupted rollback restores the current weights, so every peer follows it like any other rollback.
+An extension returns to before a cooldown with a rollback too.
 """
 
 from __future__ import annotations
@@ -14,12 +15,13 @@ from torch import Tensor
 
 from geo_diloco.common.observability import size_text
 from geo_diloco.errors import GeoDilocoError, RefusedError
-from geo_diloco.manifest import CodecSpec, FragmentId
+from geo_diloco.manifest import CodecSpec, FragmentId, Seq
 from geo_diloco.node.context import NodeContext
+from geo_diloco.node.services.read_files import files_before_rise
 from geo_diloco.numerics.buffers import zero_vector
 from geo_diloco.numerics.codecs.fragment import encode_fragment
 from geo_diloco.numerics.fragments import fragment_digest
-from geo_diloco.protocol.amendments import amended_at
+from geo_diloco.protocol.amendments import Amended, amended_at, data_changes
 from geo_diloco.protocol.chain.series import loss_curve
 from geo_diloco.protocol.events import RollbackAsked
 from geo_diloco.protocol.messages import BlobRef, completed_rollback, is_partly_restored
@@ -42,6 +44,16 @@ def describe_jump(losses: Sequence[float]) -> str:
     return f"the held-out loss rose from {lowest:.4f} to {losses[-1]:.4f}"
 
 
+def entries_around_jump(losses: Sequence[tuple[Seq, float]], first: int, last: int) -> tuple[int, int]:
+    """Return the entries of the last good loss and of the next one. `first` and `last` stand in for missing ones."""
+    values = [loss for _, loss in losses]
+    num_good = len(values)
+    while describe_jump(values[:num_good]):
+        num_good -= 1
+    seqs = [first, *(seq for seq, _ in losses), last]
+    return seqs[num_good], seqs[num_good + 1]
+
+
 class RollbackHandler:
     """Watches the held-out loss and performs rollbacks. Runs on the event loop of a founder or standby."""
 
@@ -52,10 +64,14 @@ class RollbackHandler:
         self._put_update, self._has_diverged = put_update, has_diverged
         self._archive = SnapshotArchive(ctx.run_dir.snapshots)
         self._is_busy = False
+        self._undone = 0
+        """The number of the last extension whose snapshot this peer has tried to restore."""
         self._ordered_at = 0
         """The chain's newest entry when the last order arrived."""
         self.failure = ""
         """Why the last order was not carried out."""
+        self._files = ""
+        """Names the files that were read before the loss jumped."""
 
     @property
     def completed(self) -> int:
@@ -63,12 +79,8 @@ class RollbackHandler:
         return completed_rollback(self._driver.core.ledger.heads)
 
     def loss_problem(self) -> str:
-        """Say so if the loss has jumped, or, on the syncer, is not finite.
-
-        Losses from before a rollback, or from before an amendment of the held-out sequences, are not comparable.
-        """
+        """Say so if the loss has jumped, or, on the syncer, is not finite."""
         core = self._driver.core
-        since = max(self.completed, amended_at(core.ledger.amended).get("sequences", 0))
         if (script := self._ctx.manifest.script) is not None:
             trend = cost_trend([cost for seq, *_, cost in loss_curve(core.ledger.heldout, ()) if seq >= self.completed])
             if trend is None or trend.state != "rising":
@@ -77,7 +89,24 @@ class RollbackHandler:
             return f"the {selected_metric(script)} that learners report got worse, {change}"
         if core.serves and self._has_diverged():
             return "the held-out loss is not finite"
-        return describe_jump([loss for seq, loss in core.ledger.heldout if seq >= since])
+        return describe_jump([loss for _, loss in self._comparable_losses()])
+
+    def _comparable_losses(self) -> list[tuple[Seq, float]]:
+        """Return the losses since the last rollback, and since the last amendment of the held-out sequences."""
+        ledger = self._driver.core.ledger
+        since = max(self.completed, amended_at(ledger.amended).get("sequences", 0))
+        return [(seq, loss) for seq, loss in ledger.heldout if seq >= since]
+
+    async def _name_files(self) -> str:
+        ctx = self._ctx
+        ledger = self._driver.core.ledger
+        good, bad = entries_around_jump(self._comparable_losses(), self.completed, ledger.seq)
+        changes = data_changes(ledger.amended)
+        try:
+            return await asyncio.to_thread(files_before_rise, ctx.manifest, ctx.run_dir, changes, good, bad)
+        except (GeoDilocoError, OSError) as exc:
+            ctx.log.note("files", f"the files that were read before the loss rose are unknown: {exc}", cause=exc)
+            return ""
 
     def warning(self) -> str:
         """Return `loss_problem` with its remedy."""
@@ -107,6 +136,7 @@ class RollbackHandler:
         return {
             "loss_warning": self.warning(),
             "loss_problem": self.loss_problem(),
+            "loss_files": self._files if self.loss_problem() else "",
             "rollback": self.completed,
             "rollback_progress": self.progress(),
             "rollback_error": self.failure,
@@ -114,13 +144,44 @@ class RollbackHandler:
         }
 
     async def watch(self) -> None:
-        """Log each jump once."""
+        """Log each jump once, and undo the cooldown of a run that is extended."""
+        await asyncio.gather(self._log_jumps(), self._undo_cooldowns())
+
+    async def _undo_cooldowns(self) -> None:
+        while True:
+            await self._driver.wait_until(lambda: self._due_extension() is not None)
+            if (extension := self._due_extension()) is None:
+                continue
+            self._undone = extension.number
+            try:
+                self.order(str(extension.changes.restore))
+            except RefusedError as exc:
+                self.failure = f"the run goes on from its cooled model: {exc}"
+                self._ctx.log.note("rollback", self.failure, level="error", cause=exc)
+
+    def _due_extension(self) -> Amended | None:
+        """Return the extension whose snapshot is still to be restored. After any commit, it is too late for that."""
+        core = self._driver.core
+        if not core.serves or not core.ledger.amended or not core.ledger.totals:
+            return None
+        extension = next((each for each in reversed(core.ledger.amended) if each.changes.restore is not None), None)
+        if extension is None or extension.number == self._undone:
+            return None
+        return extension if core.ledger.totals[-1].seq < extension.seq else None
+
+    async def _log_jumps(self) -> None:
         warning = ""
         while True:
             previous, warning = warning, self.warning()
             if warning and not previous:
                 self._ctx.log.forget("loss")
                 self._ctx.log.note("loss", warning, level="warning")
+                self._files = await self._name_files()
+                if self._files:
+                    self._ctx.log.forget("files")
+                    self._ctx.log.note("files", self._files, level="warning")
+            elif not warning:
+                self._files = ""
             await asyncio.sleep(WATCH_S)
 
     def order(self, name: str) -> str:

@@ -21,6 +21,7 @@ from geo_diloco.common.observability import EventLog
 from geo_diloco.config import PeerConfig
 from geo_diloco.errors import DataError
 from geo_diloco.node.resources.estimates import available_memory
+from geo_diloco.protocol.amendments import DataChanges
 from geo_diloco.runtime.cgroups import num_processors
 from geo_diloco.training.data.mixture import Mixture
 from geo_diloco.training.data.streaming import (
@@ -97,6 +98,7 @@ class ReadAhead:
         self._jobs: dict[ChunkId, _Job] = {}
         """The buffer, in the order in which its chunks will be needed."""
         self._running: set[_Job] = set()
+        self._excluded: frozenset[str] = frozenset()
         self._must_plan = False
         self._is_closed = False
         self._failure: Exception = DataError("this peer has left the run; join it again for more data")
@@ -108,6 +110,17 @@ class ReadAhead:
         """Name the shares that will be read, in order, with the one that is being read. Others are dropped."""
         with self._changed:
             self._expected = shares
+            self._replan()
+
+    def follow(self, changes: DataChanges) -> None:
+        """Read as the amendments say from now on. Call it on the reading thread, between two calls of `sequences`."""
+        with self._changed:
+            self._source.follow(changes)
+            self._parts_of.cache_clear()
+            self._chunks_of.cache_clear()
+            if changes.excluded != self._excluded:
+                self._excluded = changes.excluded
+                self._jobs = {}
             self._replan()
 
     def sequences(self, share: int, epoch: int, cursor: int) -> Sequences:

@@ -20,11 +20,13 @@ from geo_diloco.common.observability import EventLog
 from geo_diloco.errors import DataError
 from geo_diloco.manifest import DataSpec
 from geo_diloco.node.loader.ahead import Position, ReadAhead
+from geo_diloco.protocol.amendments import Amended, DataChanges, data_changes, newest_number
 from geo_diloco.protocol.effects import ReadShares
 from geo_diloco.protocol.events import SharesRead
 from geo_diloco.protocol.messages import ShareCursor
 from geo_diloco.protocol.shares.table import END
 from geo_diloco.runtime.driver import Driver
+from geo_diloco.training.data.streaming import LEFT_OUT
 
 PREFETCH_BATCHES = 16
 """The most batches that are queued. Reading resumes when half of them are left, which saves thread switches."""
@@ -45,7 +47,7 @@ class _Item(NamedTuple):
     number: int
     cursor: int
     tokens: NDArray[Any] | None
-    """The sequence, or None at the end of the share."""
+    """The sequence, or None for one that is left out and at the end of the share."""
 
 
 class LeasedBatches:
@@ -55,6 +57,9 @@ class LeasedBatches:
         self._driver, self._source, self._spec, self._log = driver, source, spec, log
         self._ahead = source if isinstance(source, ReadAhead) else None
         self._loop = asyncio.get_running_loop()
+        self._amended: tuple[Amended, ...] = ()
+        self._data_changes = DataChanges()
+        """What the source follows. Only the background thread uses these two."""
         self._changed = threading.Condition()
         """Guards everything below."""
         self._taken: dict[int, int] = {}
@@ -63,6 +68,8 @@ class LeasedBatches:
         """For each share to read, the cursor up to which it has been queued."""
         self._queue: deque[_Item] = deque()
         self._unreported: dict[int, int] = {}
+        self._capacity = PREFETCH_BATCHES * spec.batch_size
+        self._needed_amendment = 0
         self._was_connected = False
         self._has_lost_link = False
         self._is_closed = False
@@ -85,6 +92,7 @@ class LeasedBatches:
         """
         rows: list[NDArray[Any]] = []
         with self._changed:
+            self._capacity = PREFETCH_BATCHES * max(size or 0, self._spec.batch_size)
             while len(rows) < (size or self._spec.batch_size):
                 if not self._queue:
                     self._changed.notify_all()
@@ -96,7 +104,7 @@ class LeasedBatches:
                     self._taken[number] = self._unreported[number] = cursor
                 if tokens is not None:
                     rows.append(tokens)
-            if 2 * len(self._queue) <= PREFETCH_BATCHES * self._spec.batch_size:
+            if 2 * len(self._queue) <= self._capacity:
                 self._changed.notify_all()
         return torch.from_numpy(np.array(rows, dtype=np.int64))
 
@@ -133,6 +141,7 @@ class LeasedBatches:
 
     def _set_shares(self, effect: ReadShares) -> None:
         with self._changed:
+            self._needed_amendment = effect.amendment
             self._was_connected |= effect.connected
             self._has_lost_link = self._was_connected and not effect.connected
             if effect.shares or _UNLEASED not in self._queued:
@@ -175,11 +184,13 @@ class LeasedBatches:
         empty: set[int] = set()
         while len(empty) < num_shares:
             with self._changed:
-                while (start := self._next_share()) is None and not self._is_closed:
-                    self._changed.wait()
-                if start is None or self._is_closed:
-                    return
+                start = self._wait_for_share()
+            if start is None:
+                return
+            self._follow_amendments()
             if start.number == _UNLEASED:
+                if reweightings := self._data_changes.reweightings:
+                    epoch = max(epoch, -(-reweightings[-1].first_share // num_shares))
                 share = spare = (spare + 1) % num_shares
                 self._announce_shares(Position(share, epoch, start.cursor))
             else:
@@ -194,12 +205,32 @@ class LeasedBatches:
             "shorten the sequences or add data"
         )
 
+    def _wait_for_share(self) -> ShareCursor | None:
+        """Return the next share to read, or None once closed. Its grant may have overtaken an amendment."""
+        while not self._is_closed:
+            start = self._next_share()
+            if start is not None and newest_number(self._driver.core.ledger.amended) >= self._needed_amendment:
+                return start
+            self._changed.wait(None if start is None else POLL_S)
+        return None
+
+    def _follow_amendments(self) -> None:
+        self._amended = self._driver.core.ledger.amended
+        changes = data_changes(self._amended)
+        if changes != self._data_changes and self._ahead is not None:
+            self._data_changes = changes
+            self._ahead.follow(changes)
+
     def _read_share(self, start: ShareCursor, share: int, epoch: int) -> bool:
-        """Queue a share until it ends or is taken away. Returns whether it had a sequence."""
+        """Queue a share until it ends, it is taken away or the run is amended. Returns whether it had a sequence."""
         number, previous = start
+        may_leave_out = self._data_changes != DataChanges()
         with closing(self._source.sequences(share, epoch, previous)) as sequences:
             for tokens, cursor in sequences:
-                if not self._put(_Item(number, cursor, tokens), previous):
+                if self._driver.core.ledger.amended is not self._amended:
+                    return True
+                is_left_out = may_leave_out and tokens[0] == LEFT_OUT
+                if not self._put(_Item(number, cursor, None if is_left_out else tokens), previous):
                     return True
                 previous = cursor
         self._put(_Item(number, 0 if number == _UNLEASED else END, None), previous)
@@ -208,7 +239,7 @@ class LeasedBatches:
     def _put(self, item: _Item, previous: int) -> bool:
         with self._changed:
             while not self._is_closed and self._queued.get(item.number) == previous:
-                if len(self._queue) < PREFETCH_BATCHES * self._spec.batch_size:
+                if len(self._queue) < self._capacity:
                     self._queue.append(item)
                     self._queued[item.number] = item.cursor
                     self._changed.notify_all()

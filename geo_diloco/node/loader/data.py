@@ -19,7 +19,7 @@ from geo_diloco.node.folder.corpus_summary import has_summary, read_summary
 from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.node.startup.consent import is_member, is_trusted
 from geo_diloco.node.startup.copies import find_copies, has_sizes
-from geo_diloco.node.startup.corpus import chunk_ref, find_files, own_sources, read_files, read_index
+from geo_diloco.node.startup.corpus import chunk_ref, find_files, own_sources, read_files, read_index, read_origins
 from geo_diloco.protocol.messages import BlobRef
 from geo_diloco.training.chat.batch import Batch, as_batch
 from geo_diloco.training.data.cache import TokenCache
@@ -137,8 +137,13 @@ class PeerData:
             return self._open_copy(context, index, str(self._lent_copies[context.part]))
         if spec.serve:
             read = functools.partial(self._served, index)
-            return ChunkSource(spec, index, read, context.encoder, cache=context.cache, concurrent=True)
-        return self._open_named(context, index)
+            source = ChunkSource(spec, index, read, context.encoder, cache=context.cache, concurrent=True)
+            return self._with_origins(source, context.part, index)
+        return self._with_origins(self._open_named(context, index), context.part, index)
+
+    def _with_origins(self, source: ChunkSource, part: int, index: CorpusIndex) -> ChunkSource:
+        source.origins = read_origins(self._manifest, self._folder.assets, part, index)
+        return source
 
     def _sequences(self, sources: list[ChunkSource]) -> list[int]:
         """Return the sequences of each source: as the founder estimated them, except for this machine's own data."""
@@ -252,7 +257,8 @@ class PeerData:
         part, encoder, cache = context
         reader = open_reader(read_files(self._folder.assets, part), Location(root), index, self._spec)
         read = chunk_function(reader, index)
-        return ChunkSource(self._spec, index, read, encoder, close=reader.close, cache=cache, mutable=True)
+        source = ChunkSource(self._spec, index, read, encoder, close=reader.close, cache=cache, mutable=True)
+        return self._with_origins(source, part, index)
 
     def _open_named(self, context: _PartContext, index: CorpusIndex) -> ChunkSource:
         """Open the path or URL that the run names. Local files are parsed only if they have the run's digest."""

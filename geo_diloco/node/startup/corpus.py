@@ -47,6 +47,7 @@ from geo_diloco.training.data.local import (
     split_pattern,
 )
 from geo_diloco.training.data.mixture import epoch_size, heldout_sequences, leading
+from geo_diloco.training.data.origins import ChunkOrigins, pack_counts
 from geo_diloco.training.data.repeats import REPEATS_MAX, RepeatFinder
 from geo_diloco.training.data.sources import Location, is_remote
 from geo_diloco.training.data.sources.context import Released
@@ -58,6 +59,7 @@ from geo_diloco.training.models.builder import vocabulary_of
 
 INDEX_ASSET = "data/index.json.zst"
 FILES_ASSET = "data/files.json.zst"
+SPANS_ASSET = "data/spans-{part}.zst"
 REMOTE_SCAN_BYTES_MAX = 256 << 20
 """A larger remote corpus is downloaded at founding only if it is to be served."""
 
@@ -82,6 +84,20 @@ def read_index(manifest: RunManifest, assets: Path, part: int = 0) -> CorpusInde
 
 def read_files(assets: Path, part: int = 0) -> FileList:
     return FileList.from_bytes((assets / _asset_name(FILES_ASSET, part)).read_bytes(), available_memory())
+
+
+def read_origins(manifest: RunManifest, assets: Path, part: int, index: CorpusIndex) -> ChunkOrigins:
+    def read_counts() -> bytes | None:
+        name = SPANS_ASSET.format(part=part)
+        return (assets / name).read_bytes() if any(asset.name == name for asset in manifest.assets) else None
+
+    return ChunkOrigins(manifest.data, part, index, partial(read_files, assets, part), read_counts)
+
+
+def all_origins(manifest: RunManifest, assets: Path) -> list[ChunkOrigins]:
+    """Return the origins of every source, or none if the run has no list of its files."""
+    indexes = enumerate(read_index(manifest, assets, part) for part in range(len(manifest.data.parts())))
+    return [read_origins(manifest, assets, part, index) for part, index in indexes if index is not None]
 
 
 def _served_indexes(manifest: RunManifest, assets: Path) -> dict[int, CorpusIndex]:
@@ -215,6 +231,8 @@ def _index_sources(
             (store.root / INDEX_ASSET).parent.mkdir(exist_ok=True)
             (store.root / _asset_name(INDEX_ASSET, part)).write_bytes(index.to_bytes())
             (store.root / _asset_name(FILES_ASSET, part)).write_bytes(each.to_bytes())
+            if indexer.span_records and len(each.train) > 1 and spec.chat is None:  # packing mixes a chunk's examples
+                (store.root / SPANS_ASSET.format(part=part)).write_bytes(pack_counts(indexer.span_records))
             shares.append(index.num_shares)
             if each.is_chat:
                 _read_habits(habits, each, index, own, store)

@@ -42,6 +42,8 @@ class SourceIndexer:
         self.empty_rows = builder.reader.heldout.num_empty
         self.files_digest = ""
         """The digest by which a peer recognises its copy of a local source."""
+        self.span_records: list[tuple[int, ...]] = []
+        """For each chunk, the records of each of its spans."""
 
     def scan(
         self,
@@ -69,6 +71,7 @@ class SourceIndexer:
             self.repeats.add(result.repeats)
             if journal and blobs and result.chunk:
                 self._store.link(journal.folder / result.chunk.digest)
+        self.span_records = [each.span_records for each in results if each.chunk]
         self.index = self._builder.with_chunks(self.index, [each.chunk for each in results if each.chunk])
 
     def _results(

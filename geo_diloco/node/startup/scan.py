@@ -39,6 +39,7 @@ class Scanned(NamedTuple):
     """None if the range is held out, or if long or empty rows leave it empty."""
     empty_rows: int
     repeats: Repeats
+    span_records: tuple[int, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -70,9 +71,8 @@ class ChunkScanner:
         data = self.reader.read(Chunk(task.start, task.stop), heldout=task.is_heldout, vocabulary=self.job.vocabulary)
         if task.is_heldout or not data:
             return Scanned(task, None, order.num_empty, Repeats((), ()))
-        return Scanned(
-            task, Chunk(task.start, task.stop, *self._digest(data)), order.num_empty, self.repeats.find(data)
-        )
+        chunk = Chunk(task.start, task.stop, *self._digest(data))
+        return Scanned(task, chunk, order.num_empty, self.repeats.find(data), tuple(self.reader.span_records))
 
     def _digest(self, data: bytes) -> tuple[str, int]:
         if not self.job.is_served:

@@ -367,6 +367,7 @@ def _amended_of(entry: Amendment) -> Amended:
         changes=entry.changes,
         stretch=entry.stretch,
         order=entry.order,
+        first_share=entry.first_share,
     )
 
 

@@ -36,6 +36,8 @@ class ShareHolder:
         self._is_confirmed = False
         """Whether a grant has confirmed the shares. Those from a checkpoint may have gone to other learners."""
         self._grant_seq = -1
+        self.amendment = 0
+        """That of the last grant."""
         self._reading_since: MonoMs | None = None
         self._finished_at: deque[MonoMs] = deque(maxlen=HELD_MAX)
         self._wanted = 0
@@ -70,6 +72,7 @@ class ShareHolder:
         if self._is_paused or grant.seq <= self._grant_seq:
             return
         self._grant_seq, self._is_confirmed = grant.seq, True
+        self.amendment = grant.amendment
         granted = dict(grant.shares[:HELD_MAX])
         self._cursors = {number: max(cursor, self._cursors.get(number, 0)) for number, cursor in granted.items()}
         self._unreported = {number for number, cursor in granted.items() if cursor < self._cursors[number]}

@@ -14,7 +14,14 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from geo_diloco.manifest import BootId, MonoMs, PeerId, RunId, RunRules, Seq, Term
-from geo_diloco.protocol.amendments import newest_number, rules_after, rules_at, stretch_of, why_not_changes
+from geo_diloco.protocol.amendments import (
+    newest_number,
+    rules_after,
+    rules_at,
+    stretch_of,
+    why_not_changes,
+    why_not_data,
+)
 from geo_diloco.protocol.chain.ledger import Ledger
 from geo_diloco.protocol.effects import Effect, Seal
 from geo_diloco.protocol.events import AmendmentAsked, Sealed
@@ -151,7 +158,7 @@ class AmendmentQueue:
             return Why.SCRIPT_SETS_RATE()
         if self._pending is not None:
             return Why.AMENDMENT_PENDING(order.number)
-        return why_not_changes(order.changes)
+        return why_not_changes(order.changes) or why_not_data(order.changes, self.rules, ledger.amended)
 
     def draft(self, asked: AmendmentAsked) -> EntryFactory:
         """Return the factory of the entry for an amendment that has passed `why_not`."""
@@ -164,8 +171,9 @@ class AmendmentQueue:
                 owner=asked.owner,
                 number=asked.order.number,
                 changes=changes,
-                stretch=self._stop_rule.stretch_for(stop, self._ledger),
+                stretch=self._stop_rule.stretch_for(stop, self._ledger, begins_cooldown=bool(changes.cooldown_from)),
                 order=asked.signed,
+                first_share=self._ledger.leases.frontier if changes.weights else 0,
             )
 
         return make

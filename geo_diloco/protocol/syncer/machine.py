@@ -60,6 +60,7 @@ from geo_diloco.protocol.messages import (
     Record,
     RosterChange,
     Sampled,
+    ShareGrant,
     ShareReport,
     Welcome,
 )
@@ -290,7 +291,12 @@ class SyncerMachine:
     def broadcast_durable(self, durable: Durable) -> list[Effect]:
         self._durable = durable
         effects: list[Effect] = [self._send(member.peer, durable) for member in self._membership.connected()]
-        return effects + [self._send(peer, grant) for peer, grant in self._allocator.durable(durable.seq)]
+        grants = self._allocator.durable(durable.seq)
+        return effects + [self._send(peer, self._with_amendment(grant)) for peer, grant in grants]
+
+    def _with_amendment(self, grant: ShareGrant) -> ShareGrant:
+        numbers = [each.number for each in self._ledger.amended if each.changes.weights and each.seq <= grant.seq]
+        return replace(grant, amendment=max(numbers, default=0))
 
     def stop(self) -> None:
         """Prepare to leave or hand over: commit the running merges, but open and close no more rounds."""
@@ -494,6 +500,8 @@ class SyncerMachine:
                 self._closing.stop_rule_changed()
             self._rounds.amend(self._rules)
             self._weight_policy.amend(self._rules)
+            if entry.changes.batch_size is not None and self._membership.cadence is not None:
+                self._membership.cadence.set_step_size(self._rules.tokens_per_step)
             if entry.changes.every_seconds is not None or entry.changes.sequences is not None:
                 self._evaluation_schedule.amend(self._rules.evaluation, now)
             cleared = self._standings.pardon(policy_of(amended), entry.changes.access)

@@ -76,9 +76,12 @@ class StopRule:
             fractions.append((now - self._began_at) / (stop.minutes * MINUTE_MS))
         return min(1.0, max(fractions))
 
-    def stretch_for(self, stop: StopSpec, ledger: Ledger) -> Stretch:
-        """Return the rescaling that keeps progress continuous if the rule changes to `stop` now."""
-        if stop == self._spec:
+    def stretch_for(self, stop: StopSpec, ledger: Ledger, *, begins_cooldown: bool = False) -> Stretch:
+        """Return the rescaling that keeps progress continuous if the rule changes to `stop` now.
+
+        A cooldown begins at the progress of its rescaling, so it always gets a new one.
+        """
+        if stop == self._spec and not begins_cooldown:
             return self._stretch
         tokens_total, num_commits = ledger.tokens_total(), ledger.num_commits
         progress = max(ledger.progress, self.progress(tokens_total, num_commits, self._now))

@@ -11,7 +11,7 @@ import dataclasses
 import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from geo_diloco import system
 from geo_diloco.common.wording import text_of
@@ -25,7 +25,15 @@ from geo_diloco.manifest.codecs import DENSITY_MAX, DENSITY_MIN
 from geo_diloco.node.folder.finished import ended_status
 from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.node.search import POLL_S
-from geo_diloco.protocol.amendments import AMENDABLE, CODECS, SECTIONS, AmendmentOrder, Changes, why_not_changes
+from geo_diloco.protocol.amendments import (
+    AMENDABLE,
+    CODECS,
+    SECTIONS,
+    AmendmentOrder,
+    Changes,
+    why_not_changes,
+    why_not_data,
+)
 from geo_diloco.protocol.reasons import Why
 from geo_diloco.runtime.wire.signed import seal_amendment
 from geo_diloco.runtime.wire.status import RuleInfo, RunStatus
@@ -42,6 +50,8 @@ from geo_diloco.tools.admin.owner import (
 DURABLE_S = 120.0
 """How long to wait for an amendment to become durable, allowing for a handover or an election."""
 TOKEN_COUNTS = ("tokens", "keep_every", "keep_at")
+SETTINGS = tuple(name for name in AMENDABLE if name not in SECTIONS["cooldown"])
+"""What `--set` takes."""
 SWITCHES = {"on": True, "true": True, "off": False, "false": False}
 
 
@@ -55,7 +65,7 @@ def amend(
     limit_s: float | None = None,
     confirm: Callable[[str], bool] = lambda warning: True,
 ) -> dict[str, Any]:
-    """Change settings of a running run, such as its stop rule, quorum or codecs.
+    """Change settings of a running run, such as its stop rule, batch or mixture.
 
     Args:
         where: The folder of a founder or standby, or the run's invite.
@@ -81,30 +91,50 @@ def amend(
         TransferError: The amendment was not delivered or not confirmed in time. It may still take effect.
     """
     run = load_owned_run(where, key, contacts)
-    try:
-        return asyncio.run(amend_owned(run, settings, wait=wait, limit_s=limit_s, may_eject=False))
-    except _WouldEject as warning:
-        if not confirm(str(warning)):
-            raise declined_error() from None
-    return asyncio.run(amend_owned(run, settings, wait=wait, limit_s=limit_s, may_eject=True))
+    _parse_settings(settings)
+    if run.folder is not None and (ended := ended_status(run.run, [RunDir(run.folder)])) and ended.end_is_durable:
+        raise _finished_error(run, ended, settings)
+
+    def propose(status: RunStatus, manifest: RunManifest) -> Proposal:
+        if status.finished:
+            raise _finished_error(run, status, settings)
+        return parse_proposal(settings, status.rules, manifest, run.folder)
+
+    return send_amendment(run, propose, wait=wait, limit_s=limit_s, confirm=confirm)
+
+
+class Proposal(NamedTuple):
+    changes: Changes
+    warnings: Sequence[str] = ()
+
+
+Propose = Callable[[RunStatus, RunManifest], Proposal]
+"""Chooses an amendment for the syncer's status."""
 
 
 class _WouldEject(Exception):
     """Ends the first attempt, because the syncer and the amendment's number may change while the owner decides."""
 
 
-async def amend_owned(
-    run: OwnedRun, settings: Sequence[str], *, wait: bool, limit_s: float | None, may_eject: bool
+def send_amendment(
+    run: OwnedRun, propose: Propose, *, wait: bool, limit_s: float | None, confirm: Callable[[str], bool]
 ) -> dict[str, Any]:
-    _parse_settings(settings)
-    if run.folder is not None and (ended := ended_status(run.run, [RunDir(run.folder)])) and ended.end_is_durable:
-        raise _finished_error(run, ended, settings)
+    """Do what `amend` does, with the changes that `propose` returns."""
+    try:
+        return asyncio.run(_send(run, propose, wait=wait, limit_s=limit_s, may_eject=False))
+    except _WouldEject as warning:
+        if not confirm(str(warning)):
+            raise declined_error() from None
+    return asyncio.run(_send(run, propose, wait=wait, limit_s=limit_s, may_eject=True))
+
+
+async def _send(
+    run: OwnedRun, propose: Propose, *, wait: bool, limit_s: float | None, may_eject: bool
+) -> dict[str, Any]:
     async with open_finder(run) as finder:
         syncer = await wait_syncer(finder, limit_s=limit_s)
         finder.check_owner(run.identity)
-        if syncer.status.finished:
-            raise _finished_error(run, syncer.status, settings)
-        changes = parse_changes(settings, syncer.status.rules, finder.manifest)
+        changes, cautions = propose(syncer.status, finder.manifest)
         ejection = ejection_warning(finder.manifest, syncer.status, changes)
         if ejection and not may_eject:
             raise _WouldEject(ejection)
@@ -116,7 +146,7 @@ async def amend_owned(
             if not wait:  # otherwise `_wait_durable` sends it again
                 raise
         rules = await _wait_durable(finder, run, order, signed) if wait else None
-    warnings = _warnings(changes, syncer.status)
+    warnings = [*cautions, *_warnings(changes, syncer.status)]
     if ejection:
         warnings.append(ejection)
     return {"number": order.number, "given": list(changes.given()), "rules": rules, "warnings": warnings}
@@ -141,7 +171,7 @@ def _parse_settings(settings: Sequence[str]) -> list[tuple[str, str]]:
     """Split the settings into names and values. Raises ConfigError if there are none or a name repeats."""
     wanted = [_parse_setting(each) for each in settings]
     if not wanted:
-        raise ConfigError(f"nothing to amend: give --set NAME=VALUE; what can be amended is {', '.join(AMENDABLE)}")
+        raise ConfigError(f"nothing to amend: give --set NAME=VALUE; what can be amended is {', '.join(SETTINGS)}")
     names = [name for name, _ in wanted]
     if repeated := next((name for name in names if names.count(name) > 1), ""):
         raise ConfigError(f"--set {repeated}: given {names.count(repeated)} times; set it only once")
@@ -154,32 +184,60 @@ def _parse_setting(setting: str) -> tuple[str, str]:
     sections = {f"{section}.{each}": each for section, names in SECTIONS.items() for each in names}
     sections |= {name.replace("_", ".", 1): name for name in CODECS}
     name = sections.get(name.strip(), name.strip())
-    if name not in AMENDABLE or not equals:
-        raise ConfigError(f"--set {printable(setting)}: only {', '.join(AMENDABLE)} can be amended, as NAME=VALUE")
+    if name not in SETTINGS or not equals:
+        raise ConfigError(f"--set {printable(setting)}: only {', '.join(SETTINGS)} can be amended, as NAME=VALUE")
     return name, text.strip()
 
 
 def parse_changes(settings: Sequence[str], rules: Mapping[str, RuleInfo], manifest: RunManifest) -> Changes:
-    """Check `NAME=VALUE` settings as if the manifest had been written so. Raises ConfigError or ManifestError."""
-    values = {name: _parse_value(name, text, rules) for name, text in _parse_settings(settings)}
+    """Like `parse_proposal`, for settings that name no file."""
+    return parse_proposal(settings, rules, manifest, None).changes
+
+
+def parse_proposal(
+    settings: Sequence[str], rules: Mapping[str, RuleInfo], manifest: RunManifest, folder: Path | None
+) -> Proposal:
+    """Check `NAME=VALUE` settings as if the manifest had been written so. Raises ConfigError or ManifestError.
+
+    `folder` is that of a peer, which lists the run's files.
+    """
+    texts = dict(_parse_settings(settings))
+    values = {name: _parse_value(name, text, rules) for name, text in texts.items() if name != "exclude"}
     if manifest.script is not None and "learning_rate" in values:
         raise ConfigError(f"--set learning_rate: {text_of(Why.SCRIPT_SETS_RATE())}")
-    if unknown := sorted(values.keys() - rules.keys()):
+    if unknown := sorted(texts.keys() - rules.keys()):
         raise ConfigError(
             f"--set {unknown[0]}: the run's syncer has a release that can't amend it",
             remedy=f"the syncer must upgrade to {AMENDABLE[unknown[0]].since} or newer; then repeat the command",
         )
-    in_force = {
-        name: _parse_value(name, _format_value(rule.value), rules) for name, rule in rules.items() if name in AMENDABLE
-    }
-    known = in_force | values
+    keys = [name for name in SETTINGS if name not in ("weights", "exclude") and name in rules]
+    in_force = {name: _parse_value(name, _format_value(rules[name].value), rules) for name in keys}
+    known = {name: values.get(name, in_force[name]) for name in keys}
     sections = {section: {name: known[name] for name in names if name in known} for section, names in SECTIONS.items()}
-    codecs = {name: _codec_json(value) for name, value in (in_force | values).items() if name in CODECS}
+    del sections["cooldown"]
+    codecs = {name: _codec_json(value) for name, value in known.items() if name in CODECS}
     changed = changed_manifest(manifest, sections | codecs, source="--set")
+    warnings: list[str] = []
+    if "exclude" in texts:
+        values["exclude"], warnings = _excluded(texts["exclude"], str(rules["exclude"].value), manifest, folder)
     changes = Changes(**(_dependent_changes(changed, in_force["codec_up"]) | values))
-    if why_not := why_not_changes(changes):  # the wire format has narrower limits than a manifest
+    # The wire format has narrower limits than a manifest.
+    if why_not := why_not_changes(changes) or why_not_data(changes, manifest.rules(), ()):
         raise ConfigError(f"--set: {text_of(why_not)}")
-    return changes
+    return Proposal(changes, warnings)
+
+
+def _excluded(
+    text: str, in_force: str, manifest: RunManifest, folder: Path | None
+) -> tuple[tuple[str, ...], list[str]]:
+    """Return the excluded files with those in `text` added, and any warnings. `none` takes all files back."""
+    if text == "none":
+        return (), []
+    from geo_diloco.tools.admin.exclusion import RunFiles  # imports torch
+
+    files = RunFiles(manifest, folder)
+    names = tuple(dict.fromkeys([*filter(None, in_force.split(",")), *files.resolve(text)]))
+    return names, files.check(names)
 
 
 def _dependent_changes(changed: RunManifest, old_codec: CodecSpec) -> dict[str, Any]:
@@ -208,6 +266,8 @@ def _parse_value(name: str, text: str, rules: Mapping[str, RuleInfo]) -> Any:
             return SWITCHES[text.lower()]
         if name in TOKEN_COUNTS and not text.lstrip("-").isdecimal():
             return num_tokens(text)
+        if name == "weights":
+            return tuple(map(float, text.split(",")))
         if name == "codec_up_choices":
             current_codec = str(rules["codec_up"].value)
             return tuple(
@@ -220,6 +280,8 @@ def _parse_value(name: str, text: str, rules: Mapping[str, RuleInfo]) -> Any:
         wanted = {bool: "on or off", int: "a whole number"}.get(kind, "a number")
         if name in TOKEN_COUNTS:
             wanted = "a whole number, or a count such as 500k or 2B,"
+        if name == "weights":
+            wanted = "a number for each source, as 3,1,"
         if name in CODECS:
             wanted = "a codec, as sparse:16 or int8:64" if name != "codec_up_choices" else "codecs, as bf16,int8:64"
         raise ConfigError(f"--set {name}={printable(text)}: {wanted} is required") from exc

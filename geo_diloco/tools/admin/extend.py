@@ -2,6 +2,7 @@
 
 The finished run has no syncer, and its electors may be gone. So the owner's next start appends a reform that makes the
 founder the only elector and carries the amendment. This module checks the request and leaves it in the folder.
+After a cooldown, the amendment also names the snapshot that the founder then restores.
 """
 
 from __future__ import annotations
@@ -10,38 +11,58 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from geo_diloco import system
 from geo_diloco.common.observability import stderr_log
+from geo_diloco.common.wording import text_of
 from geo_diloco.errors import ConfigError, RefusedError, RunDirError
-from geo_diloco.manifest import RunManifest, StopSpec
+from geo_diloco.manifest import RunManifest, RunRules, StopSpec
 from geo_diloco.node.control.commands import send_command
 from geo_diloco.node.folder.extension import Extension, write_extension
 from geo_diloco.node.folder.finished import last_status, whole_ledger
 from geo_diloco.node.folder.rundir import RunDir, disk_failures, hold, is_held, read_manifest, wait_until_free
-from geo_diloco.protocol.amendments import SECTIONS, Changes, Stretch, newest_number, rules_after, rules_at, stretch_of
+from geo_diloco.protocol.amendments import (
+    SECTIONS,
+    Changes,
+    Stretch,
+    newest_number,
+    rules_after,
+    rules_at,
+    stretch_of,
+    why_not_data,
+)
 from geo_diloco.protocol.chain.ledger import Ledger
+from geo_diloco.runtime.storage.archive import SnapshotArchive
 from geo_diloco.runtime.storage.chain import read_log, winning_chain
 from geo_diloco.runtime.wire.status import RunStatus, rule_infos
-from geo_diloco.tools.admin.amend import parse_changes
+from geo_diloco.tools.admin.amend import Proposal, parse_proposal
 from geo_diloco.tools.admin.ejection import declined_error, ejection_warning
 from geo_diloco.tools.admin.owner import running_status
 
 LEAVE_S = 600.0
 
 
+class _Plan(NamedTuple):
+    extension: Extension
+    stop: StopSpec
+    warnings: Sequence[str]
+
+
 def extend(run_dir: Path | str, settings: Sequence[str], *, confirm: Callable[[str], bool] | None = None) -> StopSpec:
     """Reopen a finished run with a higher limit, so that `found` or `geo-diloco start` continues it.
 
-    If the founder is still running, it is asked to leave first.
+    If the founder is still running, it is asked to leave first. A run that ended with a cooldown goes on from the
+    snapshot that was kept before it, at the full rate. Its cooled model is kept as a snapshot too.
 
     Args:
         run_dir: The founder's folder.
         settings: The changes, each as `NAME=VALUE`, as for `amend`. At least one must raise `tokens`, `minutes` or
-            `commits`. Limits are totals since the start of the run.
-        confirm: Called with a warning if peers of the run have a release that can't follow an extension. The run is
-            extended only if it returns True. By default the warning is printed to stderr.
+            `commits`. Limits are totals since the start of the run. If the manifest has no stop rule, they may be left
+            out, and the run then has no limit again.
+        confirm: Called with a warning if peers of the run have a release that can't follow an extension, or if the
+            folder lacks the snapshot from before a cooldown. The run is extended only if it returns True. By default
+            the warning is printed to stderr.
 
     Returns:
         The new stop rule.
@@ -58,24 +79,30 @@ def extend(run_dir: Path | str, settings: Sequence[str], *, confirm: Callable[[s
             f"{folder.root} is not the founder's folder, which `extend` needs. To begin a new run from this one's "
             f"model: geo-diloco init --from {quoted} --data FILE"
         )
-    extension, _ = _plan(folder, manifest, settings)  # validate before stopping the founder
-    if warning := ejection_warning(manifest, _founder_status(folder, manifest), extension.changes):
-        if confirm is None:
-            stderr_log(None, level="info").note("extend", warning, level="warning")
-        elif not confirm(warning):
-            raise declined_error()
+    plan = _plan(folder, manifest, settings)  # validate before stopping the founder
+    confirm = confirm or _print_warning
+    ejection = ejection_warning(manifest, _founder_status(folder, manifest), plan.extension.changes)
+    if ejection and not confirm(ejection):
+        raise declined_error()
+    if not all(map(confirm, plan.warnings)):
+        raise ConfigError("nothing was changed")
     if is_held(folder.root):
         with suppress(RunDirError):  # already leaving, or run by a script, which `hold` reports
             send_command("leave", str(folder.root), wait_s=LEAVE_S)
             wait_until_free([folder.root], LEAVE_S, lambda: None)
     held = hold(folder.root)
     try:
-        extension, stop = _plan(folder, manifest, settings)
+        plan = _plan(folder, manifest, settings)
         with disk_failures(folder.root):
-            write_extension(folder, extension)
+            write_extension(folder, plan.extension)
     finally:
         held.release()
-    return stop
+    return plan.stop
+
+
+def _print_warning(warning: str) -> bool:
+    stderr_log(None, level="info").note("extend", warning, level="warning")
+    return True
 
 
 def _founder_status(folder: RunDir, manifest: RunManifest) -> RunStatus:
@@ -86,7 +113,7 @@ def _founder_status(folder: RunDir, manifest: RunManifest) -> RunStatus:
     return last_status(folder)
 
 
-def _plan(folder: RunDir, manifest: RunManifest, settings: Sequence[str]) -> tuple[Extension, StopSpec]:
+def _plan(folder: RunDir, manifest: RunManifest, settings: Sequence[str]) -> _Plan:
     chain, quoted = winning_chain(read_log(folder.chain)), system.quote(str(folder.root))
     ledger = whole_ledger(manifest.run_id(), folder, chain) if chain else None
     given = system.command_line(part for each in settings for part in ("--set", each))
@@ -98,7 +125,14 @@ def _plan(folder: RunDir, manifest: RunManifest, settings: Sequence[str]) -> tup
             "`geo-diloco init --from FOLDER --data FILE`, from the folder of a peer that saw the end"
         )
     rules = rules_at(manifest.rules(), ledger.amended, ledger.plan if manifest.script else None)
-    changes = parse_changes(settings, rule_infos(rules, ledger.amended), manifest)
+    changes = Changes()
+    warnings: list[str] = []
+    if settings:
+        proposal = parse_proposal(settings, rule_infos(rules, ledger.amended), manifest, folder.root)
+        changes = proposal.changes
+        warnings += proposal.warnings
+    if why_not := why_not_data(changes, rules, ledger.amended):
+        raise ConfigError(f"--set: {text_of(why_not)}")
     used = _amounts_used(ledger, rules.stop)
     example = f"geo-diloco extend {quoted} --set tokens={2 * max(1, ledger.tokens_total())}"
     limits = {name: value for name, value in changes.given().items() if name in SECTIONS["stop"]}
@@ -107,15 +141,35 @@ def _plan(folder: RunDir, manifest: RunManifest, settings: Sequence[str]) -> tup
             raise ConfigError(
                 f"--set {name}={value:g}: limits are totals, and the run has {used[name]:,g}; try `{example}`"
             )
-    if not limits:
+    if not limits and manifest.stop == StopSpec() and manifest.script is None:
+        changes = replace(changes, tokens=0)
+    elif not limits:
         raise ConfigError(f"give a new limit of tokens, minutes or commits, such as `{example}`")
     changes = _without_reached_limits(changes, rules.stop, used)
     if manifest.script is None:
         # Setting the learning rate permanently marks the run as incompatible with releases that lack `extend`.
         changes = replace(changes, learning_rate=changes.learning_rate or rules.inner.learning_rate)
+    if rules.cooldown.cooldown_from:
+        changes, missing = _before_cooldown(changes, folder, rules, ledger)
+        warnings += missing
     stop = rules_after(rules, changes).stop
     share = max((used[name] / limit for name in used if (limit := getattr(stop, name))), default=0.0)
-    return Extension(newest_number(ledger.amended) + 1, changes, Stretch(progress=share, share=share)), stop
+    first_share = ledger.leases.frontier if changes.weights else 0
+    extension = Extension(newest_number(ledger.amended) + 1, changes, Stretch(progress=share, share=share), first_share)
+    return _Plan(extension, stop, warnings)
+
+
+def _before_cooldown(changes: Changes, folder: RunDir, rules: RunRules, ledger: Ledger) -> Proposal:
+    """Add the end of the cooldown and the return to its snapshot. The cooled model is kept, unless `keep_at` is set."""
+    changes = replace(changes, cooldown_from=0, keep_at=changes.keep_at or ledger.tokens_total())
+    snapshot = SnapshotArchive(folder.snapshots).kept_for(rules.cooldown.cooldown_from)
+    if snapshot is not None:
+        return Proposal(replace(changes, restore=snapshot.commit))
+    warning = (
+        f"{folder.root} lacks the snapshot from before the cooldown, so the run would go on from the cooled model. If "
+        "`geo-diloco snapshots` lists it on a standby, you can then go back with `geo-diloco rollback` there"
+    )
+    return Proposal(changes, [warning])
 
 
 def _amounts_used(ledger: Ledger, stop: StopSpec) -> dict[str, float]:

@@ -7,8 +7,11 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
+from geo_diloco import system
+from geo_diloco.common.observability import printable
 from geo_diloco.errors import ConfigError, RefusedError, RunDirError, SlowError
 from geo_diloco.manifest import PeerId, ScriptSpec
+from geo_diloco.node.folder.finished import ended_status
 from geo_diloco.node.folder.rundir import RunDir, is_held, read_manifest, serving_folder
 from geo_diloco.protocol.metrics import selected_metric, signed
 from geo_diloco.runtime.net.client import TransferRefused
@@ -26,7 +29,7 @@ from geo_diloco.tools.admin.owner import (
     send_order,
     wait_syncer,
 )
-from geo_diloco.tools.admin.stopped import folder_archive, last_known
+from geo_diloco.tools.admin.stopped import folder_archive
 
 POLL_S = 0.5
 ANSWER_S = 10.0
@@ -88,7 +91,9 @@ def rollback(
     if not str(snapshot).strip().isdecimal():
         name += ", or to a better one that is saved before you answer"
     pause = "Merging pauses while the standbys and learners download that model."
-    if not confirm(f"{_position(folder)}The model goes back to {name}. All training since then is discarded. {pause}"):
+    status = _live_status(folder, run, record)
+    plan = f"{_position(status)}The model goes back to {name}. All training since then is discarded. {pause}"
+    if not confirm(plan + _files_line(status)):
         return "nothing is rolled back"
     record = asyncio.run(_roll_back(run, peer, lambda: folder_archive(folder).find(snapshot)))
     return f"the run continues from {_describe(record, manifest.script)}"
@@ -100,9 +105,34 @@ def _describe(record: ArchivedSnapshot, script: ScriptSpec | None) -> str:
     return f"snapshot {record.commit} ({selected_metric(script) or 'held-out loss'} {signed(script, record.loss):.4f})"
 
 
-def _position(folder: RunDir) -> str:
+def _live_status(folder: RunDir, run: OwnedRun, record: ArchivedSnapshot) -> RunStatus | None:
+    """Return the status of the folder's peer, or None if it is slow to answer. A stopped peer's would be stale."""
+    if is_held(folder.root):
+        return running_status(folder, run.run)
+    if ended_status(run.run, [folder]):
+        raise _finished_error(folder.root, record.commit)
+    raise RunDirError(
+        f"the peer of {folder.root} is not running, and a rollback needs it",
+        remedy="start it again and repeat the command, or use the folder of a running standby with --key. To get only "
+        f"the weights, use `{_export_command(folder.root, record.commit)}`",
+    )
+
+
+def _export_command(folder: Path | None, commit: int) -> str:
+    where = "RUN_DIR" if folder is None else system.quote(str(folder))
+    return f"geo-diloco export {where} --snapshot {commit} --merge"
+
+
+def _finished_error(folder: Path | None, commit: int) -> ConfigError:
+    return ConfigError(f"the run is finished; use `{_export_command(folder, commit)}`")
+
+
+def _files_line(status: RunStatus | None) -> str:
+    return f"\n{printable(status.loss_files[:2000])}" if status is not None and status.loss_files else ""
+
+
+def _position(status: RunStatus | None) -> str:
     """Say how far the run is and how old its newest loss is, because evaluation can lag far behind training."""
-    status = last_known(folder).status
     if status is None or status.commits is None:
         return ""
     losses = [(commit, loss) for seq, commit, _, loss in status.curve if seq >= status.rollback]
@@ -115,7 +145,7 @@ async def _roll_back(run: OwnedRun, peer: PeerId, find: Callable[[], ArchivedSna
     commit = find().commit
     async with open_finder(run, uses_dht=False) as finder:  # the local peer knows the syncer
         if (await _status_of(finder, run, peer, ANSWER_S)).finished:
-            raise ConfigError(f"the run is finished; use `geo-diloco export RUN_DIR --snapshot {commit} --merge`")
+            raise _finished_error(run.folder, commit)
         syncer = await wait_syncer(finder)
         if syncer.status.peer != peer:
             await send_order(finder.session, syncer.url, run, "hand_over", to=peer)
@@ -193,7 +223,4 @@ async def _status_of(finder: VerifyingFinder, run: OwnedRun, peer: PeerId, limit
             f"peer {peer[:8]} does not answer: {finder.why_not}",
             remedy="it may be starting or busy; repeat the command if `geo-diloco status` shows no rollback",
         )
-    raise RunDirError(
-        "this folder's peer does not answer; start it and try again, or use "
-        "`geo-diloco export RUN_DIR --merge --snapshot`"
-    )
+    raise RunDirError("this folder's peer has stopped", remedy="start it again, and repeat the command")

@@ -30,6 +30,7 @@ from geo_diloco.training.data.chunks import (
 )
 from geo_diloco.training.data.order import CorpusOrder
 from geo_diloco.training.data.sources import Conversation, Corpus, DataFile, Location, Reader, is_remote
+from geo_diloco.training.data.sources.formats.tokens import RECORD_TOKENS
 from geo_diloco.training.data.sources.streams import is_plain
 
 CHUNK_BYTES = 1 << 20
@@ -206,21 +207,29 @@ class ChunkReader:
         self.train = CorpusOrder(files.train, block_bytes=block_bytes, seed=seed)
         split = CorpusOrder(files.heldout, block_bytes=block_bytes, seed=seed)
         self.heldout = split if split.size else self.train
+        self.span_records: list[int] = []
+        """The records that each span gave to the chunk that was read last."""
 
     def read(self, chunk: Chunk, *, heldout: bool = False, vocabulary: int | None = None) -> bytes:
         order = self.heldout if heldout else self.train
         if self._is_token_shards:
-            return encode_ids(list(self._read_ids(order, chunk, vocabulary)))
+            spans = list(self._read_ids(order, chunk, vocabulary))
+            self.span_records = [-(-len(ids) // RECORD_TOKENS) for ids in spans]
+            return encode_ids(spans)
         data = bytearray()
-        for file, record in order.read(self._reader, chunk.start, chunk.stop):
-            ids = record.content
-            if isinstance(ids, Conversation):
-                if self.heldout is self.train and heldout != (record_hash(ids) < self.heldout_below):
-                    continue
-            elif not isinstance(ids, str):
-                self._check_ids(file, ids, vocabulary)
-            data += encode_chunk([record])
-            self._check_size(file, len(data))
+        self.span_records = []
+        for file, first, last in order.spans(chunk.start, chunk.stop):
+            self.span_records.append(0)
+            for record in order.read_span(self._reader, file, first, last):
+                ids = record.content
+                if isinstance(ids, Conversation):
+                    if self.heldout is self.train and heldout != (record_hash(ids) < self.heldout_below):
+                        continue
+                elif not isinstance(ids, str):
+                    self._check_ids(file, ids, vocabulary)
+                data += encode_chunk([record])
+                self.span_records[-1] += 1
+                self._check_size(file, len(data))
         return bytes(data)
 
     def _read_ids(self, order: CorpusOrder, chunk: Chunk, vocabulary: int | None) -> Iterator[NDArray[Any]]:

@@ -42,23 +42,28 @@ class CorpusOrder:
     def read(self, reader: Reader, start: int, stop: int) -> Iterator[tuple[DataFile, CorpusRecord]]:
         """Yield the records between two offsets. Adjacent pieces of one document are joined."""
         for file, first, last in self.spans(start, stop):
-            pieces: list[str] = []
-            joined = 0
-            for record in reader.read(file, first, last):
-                joined = len(record.content) + (joined if pieces else 0)
-                if joined > DECODED_BYTES_MAX:
-                    raise DataError(f"{file.name!r}: a chunk exceeds {DECODED_BYTES_MAX >> 20} MiB; split the file")
-                if not isinstance(record.content, str):
-                    yield file, record
-                elif record.ends and not pieces and not record.content:
-                    self.num_empty += 1
-                elif record.ends:
-                    yield file, CorpusRecord("".join([*pieces, record.content]), True)
-                    pieces = []
-                else:
-                    pieces.append(record.content)
-            if pieces:
-                yield file, CorpusRecord("".join(pieces), False)
+            for record in self.read_span(reader, file, first, last):
+                yield file, record
+
+    def read_span(self, reader: Reader, file: DataFile, first: int, last: int) -> Iterator[CorpusRecord]:
+        """Like `read`, for one result of `spans`."""
+        pieces: list[str] = []
+        joined = 0
+        for record in reader.read(file, first, last):
+            joined = len(record.content) + (joined if pieces else 0)
+            if joined > DECODED_BYTES_MAX:
+                raise DataError(f"{file.name!r}: a chunk exceeds {DECODED_BYTES_MAX >> 20} MiB; split the file")
+            if not isinstance(record.content, str):
+                yield record
+            elif record.ends and not pieces and not record.content:
+                self.num_empty += 1
+            elif record.ends:
+                yield CorpusRecord("".join([*pieces, record.content]), True)
+                pieces = []
+            else:
+                pieces.append(record.content)
+        if pieces:
+            yield CorpusRecord("".join(pieces), False)
 
     def block_start(self, offset: int) -> int:
         """Return the start of the block that holds `offset`."""

@@ -13,6 +13,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from geo_diloco.manifest import DataSpec
+from geo_diloco.protocol.amendments import DataChanges
 from geo_diloco.training.data.cache import TokenCache
 from geo_diloco.training.data.chunks import content_digest, decode_chunk
 from geo_diloco.training.data.index import HELDOUT, CorpusIndex
@@ -25,6 +26,9 @@ __all__ = ["CURSOR_STRIDE", "ChunkSource", "DataSource", "Sequences", "resume", 
 CURSOR_STRIDE = 1 << 28
 """The multiplier in a cursor: `finished_parts * CURSOR_STRIDE + sequences_read_from_the_current_part`."""
 
+LEFT_OUT = 0xFFFF_FFFF
+"""Fills a sequence that the owner has left out. It keeps its place, so that cursors stay valid."""
+
 Sequences = Generator[tuple[NDArray[Any], int], None, None]
 ChunkId = tuple["ChunkSource", int]
 
@@ -35,6 +39,11 @@ class Fetched(NamedTuple):
     number: int
     cache_key: str
     data: bytes
+
+
+class Origins(Protocol):
+    def records_of(self, number: int, names: frozenset[str]) -> list[range] | None:
+        """Return a chunk's records from these files, or None for all."""
 
 
 class DataSource(Protocol):
@@ -72,11 +81,15 @@ class ChunkSource:
         `concurrent`: several threads may call `read`, and therefore `fetch`, at once.
         """
         self._spec, self._index, self._read = spec, index, read
+        self.origins: Origins | None = None
+        """Set if the chunks are those of the run's corpus, whose files the owner can exclude."""
+        self._excluded: frozenset[str] = frozenset()
         self.encoder = encoder
         self.concurrent = concurrent
         self.buffered: Callable[[ChunkId], NDArray[np.uint32]] | None = None
         """Supplies the tokens of chunks, if a loader calls `fetch` and `encode` ahead of time."""
         self._order = functools.lru_cache(2)(lambda epoch: permutation(index.num_chunks, spec.seed, epoch))
+        self._share_order = functools.lru_cache(2)(permutation)
         self._close, self._cache, self._mutable = close, cache, mutable
         self.cache_prefix = "chunk"
         """The prefix of this source's cache keys. Sources that share a cache need different ones."""
@@ -89,6 +102,11 @@ class ChunkSource:
         self.num_parts = self.num_chunks * self._slices
         self._last: tuple[tuple[int, int], NDArray[Any]] | None = None
 
+    def follow(self, changes: DataChanges) -> None:
+        """Fill the sequences of the excluded files with `LEFT_OUT` from now on."""
+        self._excluded = changes.excluded
+        self._last = None
+
     def sequences(self, share: int, epoch: int, cursor: int) -> Sequences:
         return resume(self.parts_of(share, epoch), lambda part: self.part(part, epoch), cursor)
 
@@ -97,7 +115,16 @@ class ChunkSource:
 
     def rows(self, number: int, *, from_end: bool = False) -> NDArray[Any]:
         """Return the sequences of one chunk."""
-        return self.encoder.sequences(self.tokens(number), self._spec.sequence_length, from_end=from_end)
+        rows = self.encoder.sequences(self.tokens(number), self._spec.sequence_length, from_end=from_end)
+        excluded = self._excluded_records(number)
+        if excluded is None:
+            return left_out_like(rows)
+        return np.where((rows == LEFT_OUT).any(axis=1, keepdims=True), np.uint32(LEFT_OUT), rows) if excluded else rows
+
+    def _excluded_records(self, number: int) -> list[range] | None:
+        if not self._excluded or self.origins is None or number == HELDOUT:
+            return []
+        return self.origins.records_of(number, self._excluded)
 
     def part(self, number: int, epoch: int) -> NDArray[Any]:
         chunk, place = divmod(number, self._slices)
@@ -107,15 +134,15 @@ class ChunkSource:
     def chunks_of(self, part: int, epoch: int) -> list[ChunkId]:
         return [(self, part // self._slices)]
 
-    def chunk_at(self, position: int) -> int:
-        """Return the chunk at a position of `span`."""
+    def chunk_at(self, position: int, *, in_order: bool = False) -> int:
+        """Return the chunk at a position of `span`. With `in_order`, the chunks follow one another as parts do."""
         epoch, chunk = divmod(position, self.num_chunks)
-        return int(self._order(epoch)[chunk]) if self._index.random_access else chunk
+        return int(self._order(epoch)[chunk]) if self._index.random_access and not in_order else chunk
 
-    def span(self, start: Fraction, stop: Fraction, limit: int) -> Iterator[NDArray[Any]]:
+    def span(self, start: Fraction, stop: Fraction, limit: int, *, in_order: bool = False) -> Iterator[NDArray[Any]]:
         """Yield up to about `limit` sequences between two positions, which count chunks through all epochs."""
         for position in range(math.floor(start), math.ceil(stop)):
-            rows = self._shuffled(self.chunk_at(position), position // self.num_chunks)
+            rows = self._shuffled(self.chunk_at(position, in_order=in_order), position // self.num_chunks)
             yield (rows := rows[max(0, int((start - position) * len(rows))) : int((stop - position) * len(rows))])
             if (limit := limit - max(1, len(rows))) <= 0:
                 return
@@ -139,7 +166,7 @@ class ChunkSource:
         data = self._read(number) if self._mutable else None
         key = f"{self.cache_prefix}-{number}" if data is None else content_digest(data)
         tokens = None if self._cache is None else self._cache.get(key)
-        if tokens is not None:
+        if tokens is not None and not self._excluded_records(number):
             return tokens
         return Fetched(number, key, self._read(number) if data is None else data)
 
@@ -153,7 +180,18 @@ class ChunkSource:
         is_on_disk = self._mutable and all(isinstance(each.content, np.ndarray) for each in first)
         if self._cache is not None and not is_on_disk:
             self._cache.put(chunk.cache_key, tokens)
-        return tokens
+        excluded = self._excluded_records(chunk.number)
+        return self._marked(tokens, chunk.data, excluded) if excluded else tokens
+
+    def _marked(self, tokens: NDArray[np.uint32], data: bytes, records: list[range]) -> NDArray[np.uint32]:
+        """Replace the tokens of these records by `LEFT_OUT`. BOS tokens stay, since they decide where rows are cut."""
+        is_marked = np.zeros(len(tokens), bool)
+        for each in records:
+            start, stop = (self.encoder.count(itertools.islice(decode_chunk(data), n)) for n in (each.start, each.stop))
+            is_marked[start:stop] = True
+        if self.encoder.bos is not None:
+            is_marked &= tokens != self.encoder.bos
+        return np.where(is_marked, np.uint32(LEFT_OUT), tokens)
 
     def close(self) -> None:
         self._close()
@@ -164,8 +202,12 @@ class ChunkSource:
         shares = min(self._spec.leased_shares or self._spec.num_shares, self.num_parts)
         turn, share = divmod(share, shares)
         if self._index.random_access:
-            share = int(permutation(shares, self._spec.seed, epoch, turn)[share])
+            share = int(self._share_order(shares, self._spec.seed, epoch, turn)[share])
         return range(share * self.num_parts // shares, (share + 1) * self.num_parts // shares)
+
+
+def left_out_like(rows: NDArray[Any]) -> NDArray[np.uint32]:
+    return np.full(rows.shape, LEFT_OUT, np.uint32)
 
 
 def resume(parts: range, read: Callable[[int], NDArray[Any]], cursor: int) -> Sequences:

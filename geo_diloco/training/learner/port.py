@@ -92,6 +92,10 @@ class RunSchedule:
     step_tokens: int | None = None
     """`batch_size` in tokens, which may be less than a sequence."""
     weight_decay: float | None = None
+    full_batch_size: int | None = None
+    """The sequences of a step that no plan has sized."""
+    cooldown_at: float | None = None
+    """The run's progress when its cooldown began."""
 
     @classmethod
     def of(cls, rules: RunRules, plan: FleetPlan | None, peer: PeerId, extensions: int = 0) -> RunSchedule:
@@ -105,6 +109,8 @@ class RunSchedule:
             beta1=rules.inner.betas[0] if rules.adaptive and rules.adaptive.betas else None,
             step_tokens=planned_step_tokens(rules, plan, peer),
             weight_decay=planned_weight_decay(rules),
+            full_batch_size=rules.data.batch_size or None,
+            cooldown_at=rules.cooldown.progress,
         )
 
 

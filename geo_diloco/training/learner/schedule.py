@@ -16,9 +16,14 @@ MERGES_MIN = 12
 """The fewest steps, and merges of each fragment, that a run should have. Batch sizes are limited to reach them."""
 
 
-def schedule_factor(progress: float, inner: InnerSpec) -> float:
-    """Return the learning rate factor at this fraction of the run, from 1 down to `final_share`, without warm-up."""
+def schedule_factor(progress: float, inner: InnerSpec, cooldown_at: float | None = None) -> float:
+    """Return the learning rate factor at this fraction of the run, from 1 down to `final_share`, without warm-up.
+
+    From the progress `cooldown_at` on, it falls in a straight line to 0 instead.
+    """
     progress = min(max(progress, 0.0), 1.0)
+    if cooldown_at is not None and progress > cooldown_at:
+        return schedule_factor(cooldown_at, inner) * (1.0 - progress) / (1.0 - cooldown_at)
     if inner.schedule == "constant":
         return 1.0
     left = (1.0 + math.cos(math.pi * progress)) / 2.0 if inner.schedule == "cosine" else 1.0 - progress
