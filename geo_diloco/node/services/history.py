@@ -15,7 +15,7 @@ ROWS_MAX = 512
 def learning_rate(status: PeerStatus) -> float:
     """Return the schedule's rate at the run's progress. A learner that is warming up uses less."""
     inner = status.rules.inner
-    return inner.learning_rate * schedule_factor(status.progress, inner)
+    return inner.learning_rate * schedule_factor(status.progress, inner, status.rules.cooldown.progress)
 
 
 class TrainingHistory:

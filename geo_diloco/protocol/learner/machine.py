@@ -323,7 +323,7 @@ class LearnerMachine:
             return []
         self._loader_is_stale = False
         expects_grants = self._syncer is not None and not self._shares_are_withheld
-        return [ReadShares(self._shares.readable(), connected=expects_grants)]
+        return [ReadShares(self._shares.readable(), connected=expects_grants, amendment=self._shares.amendment)]
 
     # -- pausing, leaving and discarding --------------------------------------------------------------------------
 

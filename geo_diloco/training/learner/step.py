@@ -799,8 +799,9 @@ class Learner:
         budget = self._setup.manifest.stop.tokens if amended.stop_tokens is None else amended.stop_tokens
         if amended.extensions != self._extensions:
             self._extensions, self._warm_from = amended.extensions, self.num_steps
-        progress = self.num_tokens / budget if inner.schedule_by == "own" and budget > 0 else self._port.progress
-        factor = schedule_factor(progress, inner)
+        follows_own = inner.schedule_by == "own" and budget > 0 and amended.cooldown_at is None
+        progress = self.num_tokens / budget if follows_own else self._port.progress
+        factor = schedule_factor(progress, inner, amended.cooldown_at)
         if amended.learning_rate is not None:
             factor *= amended.learning_rate / inner.learning_rate
         if self._warm_from is not None:
