@@ -64,6 +64,7 @@ nav:
       - guides/volunteering.md
       - guides/exporting.md
   - Train across sites:
+      - guides/pretraining.md
       - guides/running.md
       - guides/clusters.md
       - guides/networks.md

@@ -14,6 +14,7 @@ import geo_diloco
 import geo_diloco.node
 from benchmarks.fleet import report
 from geo_diloco.cli.app import app
+from geo_diloco.common.machine_settings import SETTINGS
 
 CODE = re.compile(r"^```.*?^```|``.+?``|`[^`\n]+`", re.M | re.S)
 LINK = re.compile(r"\]\(\s*<?([^)\s>]+)>?(?:\s+\"[^\"]*\")?\s*\)|^ {0,3}\[[^\]^]+\]:\s*<?(\S+?)>?\s*$", re.M)
@@ -104,6 +105,12 @@ def test_the_api_reference_lists_every_public_name(repository: Path) -> None:
     page = (repository / "docs/reference/api.md").read_text("utf-8")
     listed = re.findall(r"^::: geo_diloco(?:\.node)?\.(\w+)$", page, re.M)
     assert sorted(listed) == sorted({*geo_diloco.__all__, *geo_diloco.node.__all__})
+
+
+def test_the_api_reference_lists_every_machine_setting(repository: Path) -> None:
+    page = (repository / "docs/reference/api.md").read_text("utf-8")
+    listed = page.partition("Its settings are")[2].partition(".")[0]
+    assert re.findall(r"`(\w+)`", listed) == sorted(SETTINGS)
 
 
 def test_the_fleets_table_and_its_label_are_those_of_the_stored_results() -> None:

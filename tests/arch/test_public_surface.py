@@ -165,7 +165,7 @@ COMMANDS: dict[str, list[str]] = {
     "leave": ["--json", "--wait"],
     "status": ["--contact", "--json", "--verbose", "--watch"],
     "extend": ["--detach", "--group", "--json", "--set"],
-    "finish": ["--contact", "--key", "--wait"],
+    "finish": ["--contact", "--cooldown", "--key", "--wait"],
     "runs": ["--json"],
     "remove": ["--yes"],
     "handover": ["--to"],

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import asdict, replace
 from typing import Any
 
+from geo_diloco.common.observability import printable
 from geo_diloco.manifest import RunManifest
 from geo_diloco.node.folder.finished import whole_ledger
 from geo_diloco.node.folder.rundir import RunDir, read_manifest
@@ -28,7 +29,12 @@ def amended_manifest(folder: RunDir, note: Callable[[str], None]) -> RunManifest
         return manifest
     rules = rules_at(manifest.rules(), ledger.amended)
     sections = {name: getattr(rules, name) for name in (*_COMPARED_SECTIONS, "adaptive", "codec_up", "codec_down")}
-    data = replace(manifest.data, batch_size=rules.tokens_per_step // manifest.data.sequence_length)
+    if rules.data.exclude:
+        files = printable(", ".join(rules.data.exclude))
+        note(f"the earlier run left out {files}; `amend --set exclude=FILE` does so in this one")
+    sources = zip(manifest.data.mix, rules.data.weights, strict=True)
+    mix = tuple(replace(each, weight=weight) for each, weight in sources)
+    data = replace(manifest.data, batch_size=rules.data.batch_size, mix=mix)
     return replace(manifest, data=data, **sections)
 
 

@@ -56,9 +56,8 @@ from geo_diloco.training.state.muon import hidden_matrices
 from geo_diloco.tuning.fitting import fitted, job_of
 from geo_diloco.tuning.quality import adapter_rate, rank_factor
 from geo_diloco.tuning.schedule import Job
-from geo_diloco.tuning.sharing import STEPS_ENOUGH, manifest_plan, total_steps
+from geo_diloco.tuning.sharing import STEPS_ENOUGH, TOKENS_PER_PARAMETER, manifest_plan, total_steps
 
-TOKENS_PER_PARAMETER = 20
 SMALL_PARAMETERS = 10_000_000
 MUON_PARAMETERS_MAX = 1_000_000
 """The largest model that CPUs train from scratch with Muon, whose cost grows with the width. GPUs use it for all."""

@@ -26,7 +26,7 @@ from tests.support.waiting import LIMIT_S, wait_until
 
 ROOT = Path(__file__).resolve().parents[3]
 KIT = ROOT / "examples/rented"
-GUIDE = (ROOT / "docs/guides/clusters.md").read_text()
+GUIDE = (KIT / "README.md").read_text()
 IMAGE = re.findall(r"^([A-Z]+) (.*)", (KIT / "Dockerfile").read_text().replace("\\\n", ""), re.M)
 IMAGE_ENV = dict(pair.split("=") for name, text in IMAGE if name == "ENV" for pair in text.split())
 CLAIM, JOB = yaml.safe_load_all((KIT / "job.yaml").read_text())
