@@ -59,6 +59,14 @@ groups:
           summary: Run {{ $labels.run }} is stalled.
           description: Run `geo-diloco status` for the cause and the remedy.
 
+      - alert: GeoDilocoLearnerSilent
+        expr: max by (run, name, peer) (geo_diloco_learner_silent_seconds) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Learner {{ $labels.name }} of run {{ $labels.run }} reports no steps, or is out of reach.
+          description: Check that machine, and its log for a hung training loop or data source.
+
       - alert: GeoDilocoLossRising
         expr: max by (run) (geo_diloco_problem{code="loss_rising"}) == 1
         for: 15m

@@ -85,6 +85,18 @@ tests:
         exp_samples:
           - {labels: '{alertname="GeoDilocoRunStalled", run="a"}', value: 1}
 
+  - name: a silent learner, but not one that trains or has just restarted
+    interval: 1m
+    input_series:
+      - {series: 'geo_diloco_learner_silent_seconds{run="a", name="north", peer="n"}', values: '0x29 60+60x10'}
+      - {series: 'geo_diloco_learner_silent_seconds{run="a", name="south", peer="s"}', values: '0x40'}
+      - {series: 'geo_diloco_learner_silent_seconds{run="a", name="west", peer="w"}', values: '0x38 60 120'}
+    promql_expr_test:
+      - expr: count by (alertname, name) (ALERTS{alertstate="firing"})
+        eval_time: 40m
+        exp_samples:
+          - {labels: '{alertname="GeoDilocoLearnerSilent", name="north"}', value: 1}
+
   - name: a rising loss
     interval: 1m
     input_series:

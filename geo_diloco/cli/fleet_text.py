@@ -116,7 +116,7 @@ def time_lines(
     fleet = f"{expected:,} learners"
     budget = recipe.manifest.stop.tokens
     if counts_tokens:
-        lines += _shortfall_lines(fleet, factor, f"--tokens {tokens_text(budget * factor)}")
+        lines += token_shortfall_lines(fleet, factor, f"--tokens {tokens_text(budget * factor)}")
     elif recipe.has_own_budget:
         lines += shortfall_lines(fleet, budget / recipe.corpus_tokens, factor)
     elif estimates[expected].token_factor > FACTOR_MAX:
@@ -131,12 +131,12 @@ def time_lines(
     return lines
 
 
-def shortfall_lines(fleet: str, epochs: float, factor: float, flag: str = "--epochs") -> list[str]:
+def shortfall_lines(fleet: str, epochs: float, factor: float) -> list[str]:
     """Say what a budget that the owner has set is likely to cost a fleet that needs `factor` times the tokens."""
-    return _shortfall_lines(fleet, factor, f"{flag} {float(f'{epochs * factor:.3g}'):g}")
+    return token_shortfall_lines(fleet, factor, f"--epochs {float(f'{epochs * factor:.3g}'):g}")
 
 
-def _shortfall_lines(fleet: str, factor: float, remedy: str) -> list[str]:
+def token_shortfall_lines(fleet: str, factor: float, remedy: str) -> list[str]:
     if factor < _SHORTFALL_MIN:
         return []
     return [

@@ -19,9 +19,11 @@ if TYPE_CHECKING:
     from geo_diloco.cli.run_view import RunView
     from geo_diloco.config import PeerConfig
     from geo_diloco.groups.runs.pending import PendingRun
+    from geo_diloco.groups.runs.progress import RunProgress
     from geo_diloco.groups.runs.serving import ServedRun, ServingChoices
     from geo_diloco.manifest import RunManifest
     from geo_diloco.runtime.wire.status import RunStatus
+    from geo_diloco.tools.admin.dashboard import Dashboard
 
 Detach = Annotated[
     bool, typer.Option("--detach", help="Hand the run to a trusted member and return. Repeat without it to collect.")
@@ -71,7 +73,15 @@ def result_lines(status: RunStatus) -> list[str]:
     return ["", *(wrapped(printable(line)) for line in [*lines, *setback_lines(status.setbacks)]), ""]
 
 
-def serve_to_group(source: Path, group: str, settings: PeerConfig, *, detach: bool, is_extension: bool = False) -> None:
+def serve_to_group(
+    source: Path,
+    group: str,
+    settings: PeerConfig,
+    *,
+    detach: bool,
+    is_extension: bool = False,
+    page: Dashboard | None = None,
+) -> None:
     """Serve a manifest's new run, or the run in a folder, until it has finished. This machine does not train."""
     from geo_diloco.cli.run_view import RunView
     from geo_diloco.groups.folder import GroupFolder
@@ -84,20 +94,40 @@ def serve_to_group(source: Path, group: str, settings: PeerConfig, *, detach: bo
     manifest = _checked_manifest(source)
     pending = PendingRun.of_start(source, group, settings.run_dir)
     raise_on_signals()
-    view = RunView("init --epochs")
+    view = RunView(counts_tokens=True)
+    is_introduced = False
+
+    def show(progress: RunProgress) -> None:
+        nonlocal is_introduced
+        if not is_introduced and (folder := pending.folder()) is not None:
+            is_introduced = True
+            _introduce(folder, view, page)
+        view.show(progress)
+
     resume = f"geo-diloco start {quote(str(source))}" if is_extension else ""
     with serving(pending, choices, view, resume) as run:
         earlier = pending.folder()
         if earlier is not None and source.is_file():
             say("resuming the unfinished run of this command")
         with view.showing():
-            status = run.serve(earlier or manifest, view.show)
+            status = run.serve(earlier or manifest, show)
         if status is None:
             return
         status = name_witnesses(RunDir(run.folder), status, choices.group)
         pending.end()
     command = export_command(run.folder, has_adapter=status.has_adapter)
     answer("\n".join([*result_lines(status), f"The run is finished. Export the model with: {command}"]))
+
+
+def _introduce(folder: Path, view: RunView, page: Dashboard | None) -> None:
+    from geo_diloco.node.folder.rundir import RunDir, read_manifest
+
+    manifest = read_manifest(RunDir(folder))
+    view.run = manifest.run_id()[:8]
+    view.say(f"run {manifest.name} ({view.run}) has the folder `{quote(str(folder))}`")
+    view.say(f"to see more of it, run `geo-diloco status {view.run}`")
+    if page is not None:
+        page.watch_on_demand(folder)
 
 
 def refuse_addresses(flags: dict[str, object]) -> None:

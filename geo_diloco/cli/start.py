@@ -64,11 +64,12 @@ def start(
     """
     settings = peer_config(flags.pop("config"), device=device, **flags)
     source = Path(locate(source, OWNER, takes_invite=False))
-    group = _group_for(source, group, detach=detach, has_address=settings.can_serve or as_json or dashboard)
+    group = _group_for(source, group, detach=detach, has_address=settings.can_serve or as_json)
     if group is not None:
         refuse_addresses(flags)
-        _refuse_with_group({"--json": as_json, "--dashboard": dashboard or dashboard_listen})
-        serve_to_group(source, group, settings, detach=detach)
+        _refuse_json_with_group(as_json=as_json)
+        with optional_dashboard(dashboard, dashboard_listen) as page:
+            serve_to_group(source, group, settings, detach=detach, page=page)
         return
     if source.is_file():
         source = _source_to_serve(source, settings.run_dir)
@@ -110,7 +111,7 @@ def extend(
         from geo_diloco.groups.folder import GroupFolder
 
         GroupFolder.existing(group)
-        _refuse_with_group({"--json": as_json})
+        _refuse_json_with_group(as_json=as_json)
     else:
         check_can_found(folder, peer_config(None))
     with keep_talking("waiting for the founder to leave") as stop_talking:
@@ -143,11 +144,10 @@ def _group_for(source: Path, group: str | None, *, detach: bool, has_address: bo
     return group
 
 
-def _refuse_with_group(given: dict[str, object]) -> None:
-    for flag in (flag for flag, value in given.items() if value):
-        command = "dashboard" if flag == "--dashboard" else "status --json"
-        remedy = f"leave it out, and run `geo-diloco {command}` beside this command"
-        raise ConfigError(f"{flag} does not apply to a group's run", remedy=remedy)
+def _refuse_json_with_group(*, as_json: bool) -> None:
+    if as_json:
+        remedy = "leave it out, and run `geo-diloco status --json` beside this command"
+        raise ConfigError("--json does not apply to a group's run", remedy=remedy)
 
 
 def _serve(source: Path, settings: PeerConfig, page: Dashboard | None, *, as_json: bool, hide_invite: bool) -> None:

@@ -11,7 +11,9 @@ from prometheus_client.registry import Collector
 
 from geo_diloco.common.observability import printable
 from geo_diloco.monitoring.health import CODES, STATES, assess
+from geo_diloco.monitoring.problems import silent_learners
 from geo_diloco.protocol.metrics import NAME_CHARACTERS_MAX
+from geo_diloco.protocol.reasons import Why
 from geo_diloco.runtime.wire.status import RunStatus
 from geo_diloco.version import __version__
 
@@ -78,6 +80,7 @@ class StatusCollector(Collector):
         add("heldout_loss", status.current_loss, "Last held-out loss in nats per token.")
         for name, value in status.reported_values.items():
             add("reported_metric", value, "Median of a metric that the learners report.", metric=name)
+        add("learning_rate", status.learning_rate, "The schedule's learning rate, without any learner's warm-up.")
         add("merged_tokens_per_second", status.activity.tokens_per_s, "Recent rate of merged tokens.")
         add("idle_seconds", status.activity.idle_s, "Time since the last commit, or since this peer started.")
 
@@ -126,12 +129,22 @@ class StatusCollector(Collector):
             add("standbys", len(election.standbys or ()), "Standbys that are online.")
 
     def _add_learners(self) -> None:
-        connected, add = [each for each in self._status.learners if each.connected], self._add
-        add("learners", len(connected), "Connected learners.")
-        add("learners_flagged", len(self._status.standings), "Learners that are excluded or had work rejected.")
-        for each in heapq.nlargest(LEARNERS_MAX, connected, key=lambda each: (each.tokens_merged, each.peer)):
+        status, add = self._status, self._add
+        silent = {each.peer for each in silent_learners(status)}
+        expected = [each for each in status.learners if each.connected or each.peer in silent]
+        heard = [each for each in expected if each.peer not in silent and each.state != Why.SILENT.name]
+        add("learners", len(heard), "Connected learners that are not silent.")
+        add("learners_flagged", len(status.standings), "Learners that are excluded or had work rejected.")
+        for each in heapq.nlargest(LEARNERS_MAX, expected, key=lambda each: (each.tokens_merged, each.peer)):
             labels = {"peer": each.peer, "name": each.host}
             add("learner_merged_tokens", each.tokens_merged, "Tokens merged from a learner.", **labels)
-            add("learner_tokens_per_second", each.tokens_per_s, "A learner's training speed.", **labels)
+            silent_s = each.idle_s if each.peer in silent else 0
+            add("learner_silent_seconds", silent_s, "For how long a learner has been silent or out of reach.", **labels)
+            rate = each.tokens_per_s if each.is_reporting else 0
+            add("learner_tokens_per_second", rate, "A learner's training speed.", **labels)
+            if not each.is_reporting:
+                continue
             add("learner_loss", each.loss, "The training loss that a learner reports.", **labels)
+            add("learner_learning_rate", each.learning_rate, "The learning rate that a learner reports.", **labels)
+            add("learner_gradient_norm", each.gradient_norm, "A learner's gradient norm before clipping.", **labels)
             add("learner_upload_bytes_per_second", each.upload_bytes_per_s, "A learner's upload speed.", **labels)

@@ -13,11 +13,13 @@ from geo_diloco.common.wording import text_of
 from geo_diloco.protocol.metrics import NAME_CHARACTERS_MAX, cost_trend
 from geo_diloco.protocol.reasons import Why
 from geo_diloco.runtime.wire.samples import ExactScore
-from geo_diloco.runtime.wire.status import ElectionInfo, ReportedInfo, RunStatus, SetbacksInfo
+from geo_diloco.runtime.wire.status import ElectionInfo, ReportedInfo, RunStatus, ScheduleInfo, SetbacksInfo
 
 IMPROVING = 0.001
 RISING = 0.02
 """The relative increase above which the held-out loss counts as rising. `IMPROVING` is the equivalent for a fall."""
+RISING_AT_ONCE = 0.1
+"""The same for one evaluation against another. Those differ by more, as while learners warm up after a rollback."""
 TREND_ROWS_MAX = 32
 FLAT_ROWS_MIN = 6
 """The evaluations needed to call a live run's loss flat. Before that, an unchanged loss is probably due to warm-up."""
@@ -63,6 +65,23 @@ def setback_lines(setbacks: SetbacksInfo | None) -> list[str]:
 
 def rate_text(per_s: float) -> str:
     return f"{per_s:.2g}" if per_s < 10 else f"{per_s:,.0f}"
+
+
+def share_text(share: float) -> str:
+    """Format the completed share of a run. The first percent of a long one takes hours."""
+    if share >= 0.01 or share <= 0:
+        return f"{share:.0%}"
+    return f"{share:.2%}" if share >= 0.0001 else "under 0.01%"
+
+
+def share_done(rule: ScheduleInfo | None, tokens: int, progress: float) -> float:
+    """Return the completed share of a run's limit.
+
+    `progress` drives the rate's schedule and goes on smoothly after an amended limit, so it can differ from that share.
+    """
+    if rule is None or not rule.stop_tokens or rule.stop_commits or rule.stop_minutes:
+        return progress
+    return min(1.0, tokens / rule.stop_tokens)
 
 
 def sequences_amended_at(status: RunStatus) -> int:
@@ -118,7 +137,8 @@ def loss_trend(status: RunStatus) -> Trend:
     before, after = median(losses[-2 * size : -size]), median(losses[-size:])
     if status.finished:
         before, after = losses[0], losses[-1]
-    if after > before + RISING * abs(before):
+    tolerance = RISING_AT_ONCE if size == 1 and not status.finished else RISING
+    if after > before + tolerance * abs(before):
         return Trend("rising", f"Held-out loss rose from {before:.4f} to {after:.4f}.")
     if len(losses) < FLAT_ROWS_MIN:
         before = max(before, losses[0])  # too early to call a plateau
@@ -161,7 +181,7 @@ def time_left(status: RunStatus, *, is_stalled: bool) -> tuple[float | None, str
         return None, "The run has ended."
     if rule is None:
         return None, "This peer does not report the stop rule."
-    if not (rule.stop_tokens or rule.stop_commits or rule.stop_minutes):
+    if not status.has_end:
         if status.is_script_run:
             return None, "No learner's script has set the run's length; `geo-diloco finish` ends it."
         return None, "The run has no stop rule; `geo-diloco amend` can set one."

@@ -14,8 +14,9 @@ from geo_diloco.common.wording import brief_sentence
 from geo_diloco.monitoring.outlook import duration_text
 from geo_diloco.monitoring.relay import bottleneck_texts, peers_too_old
 from geo_diloco.protocol.chain.series import TIMELINE_ROUNDS
+from geo_diloco.protocol.reasons import Why
 from geo_diloco.runtime.wire.releases import RELAY_SINCE
-from geo_diloco.runtime.wire.status import RunStatus
+from geo_diloco.runtime.wire.status import LearnerInfo, RunStatus
 
 Severity = Literal["stalled", "unknown", "degraded", "starting"]
 StoppedRole = Literal["founder", "standby", "peer"]
@@ -28,6 +29,12 @@ PENDING_S = 15.0
 """How long an entry may take to become durable before the delay is reported as a problem."""
 UPLOAD_S = 3600.0
 """How long uploads may hold up a round before the run counts as stalled."""
+SILENCE_S = 30.0
+"""How long a learner may be silent or disconnected before that is a problem. A checkpoint or a restart takes less."""
+MISSING_S = 86_400.0
+"""After this long, a learner that was disconnected without a goodbye is no longer missed."""
+SILENT_SHARE = 0.05
+"""The share of the learners whose silence degrades a run. In a crowd of volunteers, some are always silent."""
 METRIC_SWEEPS = 2
 """After this many merges of each fragment, the selected metric should be among the reported ones."""
 _EVALUATION_PREFIXES = ("eval", "val", "test")
@@ -64,7 +71,7 @@ REMEDIES = {
     "upgrade_needed": "Install the newer geo-diloco on the older side, and start that peer again in its folder.",
     "no_learners": "Start a learner with `geo-diloco join INVITE`; it can take a minute or two to appear.",
     "learners_paused": "Run `geo-diloco resume` on their machines, wait for their hours, or add learners.",
-    "learners_silent": "Check their logs for a hung training loop or data source.",
+    "learners_silent": "Check those machines, and their logs for a hung training loop or data source.",
     "work_rejected": "Check their data and hardware; `geo-diloco pardon RUN_DIR PEER` readmits an excluded learner.",
     "below_quorum": "Add learners, or lower the quorum with `geo-diloco amend RUN_DIR --set quorum=N`.",
     "overloaded": "Lengthen the interval with `geo-diloco amend RUN_DIR --set interval_steps=N`, or add a standby.",
@@ -155,6 +162,8 @@ def _run_problems(status: RunStatus) -> Iterator[Problem]:
     checks = (_follower_problem, _disk_problem) if status.role != "syncer" else _SYNCER_CHECKS
     if cause := next(filter(None, (check(status) for check in (damage_problem, *checks))), None):
         yield cause
+    elif silent := _silence_problem(status):
+        yield silent
     if (election := status.election) and (
         election.unreachable or (election.dialled is False and status.role != "syncer")
     ):
@@ -171,6 +180,42 @@ def _run_problems(status: RunStatus) -> Iterator[Problem]:
     if names := ", ".join(peer[:8] for peer in peers_too_old(status)[:4]):
         cause = f"Peers {names} are too old to use a relay, so they could not follow a failover to a relayed standby."
         yield problem("relay_unsupported", "degraded", cause)
+
+
+def silent_learners(status: RunStatus) -> list[LearnerInfo]:
+    """Return the learners that should be training, and have not been heard of for a while."""
+    is_over = status.finished or (status.schedule is not None and status.schedule.deadline_s == 0)
+    resting = status.plan.resting if status.plan else []
+    present = {each.host for each in status.learners if each.connected}
+
+    def is_silent(learner: LearnerInfo) -> bool:
+        if learner.idle_s is None:
+            return learner.connected and learner.state == Why.SILENT.name
+        if learner.state == Why.AWAY.name:
+            is_replaced = learner.host in present
+            return SILENCE_S <= learner.idle_s < MISSING_S and not (learner.has_left or is_replaced)
+        if learner.state == Why.STARTING.name:  # as a hung learner looks to a new syncer
+            return learner.step > 0 and learner.idle_s >= STARTUP_S
+        return learner.state == Why.SILENT.name and learner.idle_s >= SILENCE_S
+
+    return [] if is_over else [each for each in status.learners if is_silent(each) and each.peer not in resting]
+
+
+def silence_text(status: RunStatus, silent: list[LearnerInfo]) -> str:
+    def fact(learner: LearnerInfo) -> str:
+        what = "has reported no step" if learner.connected else "has been out of reach"
+        since = "" if learner.idle_s is None else f" for {duration_text(learner.idle_s)}"
+        return f"{status.name_of(learner)} {what}{since}"
+
+    more = [f"{len(silent) - 3} more are silent"] if len(silent) > 3 else []
+    return "; ".join([*map(fact, silent[:3]), *more])
+
+
+def _silence_problem(status: RunStatus) -> Problem | None:
+    silent = silent_learners(status)
+    if not silent or len(silent) < SILENT_SHARE * sum(each.connected for each in status.learners):
+        return None
+    return problem("learners_silent", "degraded", f"Learner {silence_text(status, silent)}.")
 
 
 def unchanged_problem(status: RunStatus) -> Problem | None:
@@ -321,6 +366,8 @@ def _learner_problem(status: RunStatus) -> Problem | None:
         return problem("work_rejected", "stalled", f"Learners sent bad work: {doing['excluded']} excluded, {counts}.")
     if doing["silent"] >= lacking:
         cause = f"Learners report no progress: {doing['silent']} silent, {counts}."
+        if silent := silent_learners(status):
+            cause += f" Learner {silence_text(status, silent)}."
         return problem("learners_silent", "stalled" if idle_s > _patience_s(status) else "degraded", cause)
     if status.term > 1 and status.commits and not status.rounds and idle_s < PATIENCE_S:
         return problem("new_syncer", "degraded", f"The syncer has changed or restarted; learners: {counts}.")

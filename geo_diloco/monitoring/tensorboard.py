@@ -4,19 +4,21 @@ from __future__ import annotations
 
 import re
 import time
+from collections.abc import Mapping
 from pathlib import Path
 
 from geo_diloco.errors import ConfigError
-from geo_diloco.runtime.wire.status import RunStatus
+from geo_diloco.runtime.wire.status import RunStatus, SiteCurve
 
 STEP_MAX = (1 << 63) - 1
+SITES_MAX = 64
 
 
 class TensorBoardLog:
     """Writes a run's statuses to a TensorBoard log folder, skipping steps that are already logged there.
 
-    A restore or reform starts a new subfolder, because it may lower the token count that serves as the step. Raises
-    ConfigError if the folder can't be written or TensorBoard is not installed.
+    A restore or reform starts a new subfolder, because it may lower the token count that serves as the step. Each
+    site has a folder in that one. Raises ConfigError if the folder can't be written or TensorBoard is not installed.
     """
 
     def __init__(self, logdir: Path) -> None:
@@ -27,8 +29,7 @@ class TensorBoardLog:
                 f"TensorBoard logs need the tensorboard extra ({exc}); install it with `pip install tensorboard`"
             ) from exc
         self._logdir = logdir
-        self._path: Path | None = None
-        self._last_steps: dict[str, int] = {}
+        self._files: dict[Path, _EventFile] = {}
         try:
             logdir.mkdir(parents=True, exist_ok=True)
         except OSError as exc:
@@ -37,39 +38,72 @@ class TensorBoardLog:
     def write(self, status: RunStatus) -> None:
         run = re.sub("[^0-9a-z]", "_", status.run[:8]) or "run"  # a status is untrusted
         folder = self._logdir / (f"{run}-lineage{status.lineage}" if status.lineage else run)
+        sites = {folder / _folder_name(each): each for each in status.sites[:SITES_MAX]}
         try:
-            if self._path is None or self._path.parent != folder:
-                folder.mkdir(exist_ok=True)
-                self._last_steps = _last_steps(folder)
-                self._path = folder / f"events.out.tfevents.{time.time_ns()}"
-            for _, _, tokens, loss in status.curve:
-                self._append(self._path, tokens, {"loss/heldout": loss})
-            if (reported := status.reported) is not None:
-                for _, _, tokens, value in reported.curve:
-                    self._append(self._path, tokens, {f"reported/{reported.selected}": value})
-            self._append(self._path, status.tokens_total, _scalars(status))
-            if status.finished:  # `amend` can end a run at a step that is already logged
-                self._append(self._path, status.tokens_total + 1, {"run/progress": 1.0})
+            self._files = {each: self._files.get(each) or _EventFile(each) for each in (folder, *sites)}
+            _write_run(self._files[folder], status)
+            for site_folder, site in sites.items():
+                _write_site(self._files[site_folder], site)
         except OSError as exc:
             raise self._error(exc) from exc
 
-    def _append(self, path: Path, step: int, scalars: dict[str, float]) -> None:
+    def _error(self, exc: OSError) -> ConfigError:
+        return ConfigError(f"--logdir {self._logdir}: {exc.strerror or exc}; give a writable folder with free space")
+
+
+class _EventFile:
+    """A new file in a folder, which TensorBoard shows as one run."""
+
+    def __init__(self, folder: Path) -> None:
+        folder.mkdir(exist_ok=True)
+        self._last_steps = _last_steps(folder)
+        self._path = folder / f"events.out.tfevents.{time.time_ns()}"
+
+    def append(self, step: int, scalars: Mapping[str, float | None]) -> None:
         from tensorboard.compat.proto.event_pb2 import Event
         from tensorboard.summary.writer.record_writer import RecordWriter
 
-        new = {tag: value for tag, value in scalars.items() if self._last_steps.get(tag, -1) < step <= STEP_MAX}
+        known = {tag: value for tag, value in scalars.items() if value is not None}
+        new = {tag: value for tag, value in known.items() if self._last_steps.get(tag, -1) < step <= STEP_MAX}
         if not new:
             return
         values = [{"tag": tag, "simple_value": value} for tag, value in new.items()]
-        with path.open("ab") as file:
+        with self._path.open("ab") as file:
             writer = RecordWriter(file)
             if not file.tell():
                 writer.write(Event(wall_time=time.time(), file_version="brain.Event:2").SerializeToString())
             writer.write(Event(wall_time=time.time(), step=step, summary={"value": values}).SerializeToString())
         self._last_steps |= dict.fromkeys(new, step)
 
-    def _error(self, exc: OSError) -> ConfigError:
-        return ConfigError(f"--logdir {self._logdir}: {exc.strerror or exc}; give a writable folder with free space")
+
+def _write_run(file: _EventFile, status: RunStatus) -> None:
+    for _, _, tokens, loss in status.curve:
+        file.append(tokens, {"loss/heldout": loss})
+    if (reported := status.reported) is not None:
+        for _, _, tokens, value in reported.curve:
+            file.append(tokens, {f"reported/{reported.selected}": value})
+    for tokens, _, rate in status.training if not status.is_script_run else ():
+        file.append(tokens, {"run/learning_rate": rate})
+    file.append(status.tokens_total, _scalars(status))
+    if status.finished:  # `amend` can end a run at a step that is already logged
+        file.append(status.tokens_total + 1, {"run/progress": 1.0})
+
+
+def _write_site(file: _EventFile, site: SiteCurve) -> None:
+    """All sites have the same tags, so that TensorBoard draws their curves in one chart."""
+    for row in site.rows:
+        scalars = {
+            "site/loss": row.loss,
+            "site/tokens_per_second": row.tokens_per_s,
+            "site/learning_rate": row.learning_rate,
+            "site/gradient_norm": row.gradient_norm,
+        }
+        file.append(row.tokens, scalars)
+
+
+def _folder_name(site: SiteCurve) -> str:
+    """The prefix avoids the names that Windows reserves."""
+    return "-".join(["site", *re.findall(r"\w+", site.name[-48:])])
 
 
 def _last_steps(folder: Path) -> dict[str, int]:
@@ -81,8 +115,8 @@ def _last_steps(folder: Path) -> dict[str, int]:
     return {value.tag: event.step for event in events for value in event.summary.value}
 
 
-def _scalars(status: RunStatus) -> dict[str, float]:
-    learners = [each for each in status.learners if each.connected]
+def _scalars(status: RunStatus) -> dict[str, float | None]:
+    learners = [each for each in status.learners if each.is_reporting]
     losses = [each.loss for each in learners if each.loss is not None]
     scalars: dict[str, float | None] = {
         "loss/train": sum(losses) / len(losses) if losses else None,
@@ -98,4 +132,4 @@ def _scalars(status: RunStatus) -> dict[str, float]:
         scalars["round/participants"] = last.participants
         scalars["round/quorum_wait_seconds"] = last.quorum_wait_ms / 1000
         scalars["round/grace_seconds"] = last.grace_ms / 1000
-    return {tag: value for tag, value in scalars.items() if value is not None}
+    return scalars

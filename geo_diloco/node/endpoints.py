@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import replace
+from itertools import islice
 from typing import Any, Protocol
 
 from geo_diloco.common.description import Description
@@ -27,9 +28,11 @@ from geo_diloco.node.handlers.policy import access_status
 from geo_diloco.node.handlers.reconnect import Reconnector
 from geo_diloco.node.handlers.rollback import RollbackHandler
 from geo_diloco.node.handlers.syncer import SyncerHandler
+from geo_diloco.node.machine.hardware import describe_machine
+from geo_diloco.node.search import try_peer
 from geo_diloco.node.services.activity import ActivityMeter
 from geo_diloco.node.services.compaction import Compactor
-from geo_diloco.node.services.history import TrainingHistory, learning_rate
+from geo_diloco.node.services.history import RunHistory, learning_rate
 from geo_diloco.node.services.locator import PeerLocator, directory_status
 from geo_diloco.node.services.progress import ProgressLogger
 from geo_diloco.node.services.relays import RelayService
@@ -37,23 +40,27 @@ from geo_diloco.node.services.snapshots import SnapshotKeeper
 from geo_diloco.node.startup.contacts import ContactBook
 from geo_diloco.protocol.chain.ledger import SERIES_MAX
 from geo_diloco.protocol.events import AmendmentAsked, HandoverAsked
-from geo_diloco.protocol.messages import BlobRef, Envelope, Record, Reform
+from geo_diloco.protocol.messages import BlobRef, Envelope, NamedPeer, Record, Reform
 from geo_diloco.protocol.peer import PeerMachine
 from geo_diloco.protocol.reasons import all_of
 from geo_diloco.runtime.bootstrap.fallback import PeerDirectory
 from geo_diloco.runtime.discovery.contacts import Contacts
 from geo_diloco.runtime.driver import Driver, LagProbe
+from geo_diloco.runtime.net.client import fetch_status
 from geo_diloco.runtime.net.control import ControlLink
 from geo_diloco.runtime.server.app import HttpServer
 from geo_diloco.runtime.server.responses import Refusal
 from geo_diloco.runtime.transfer.context import TransferContext
+from geo_diloco.runtime.transfer.sources import SourcePool
 from geo_diloco.runtime.wire.releases import RunFeature, newest_feature
 from geo_diloco.runtime.wire.samples import Sample, SamplesInfo
 from geo_diloco.runtime.wire.signed import Order, Signed, open_amendment
-from geo_diloco.runtime.wire.status import build_status, epoch_of
+from geo_diloco.runtime.wire.status import RunStatus, build_status, epoch_of
 from geo_diloco.version import __version__
 
 UPLOADS_WAIT_S = 30.0
+SYNCERS_STATUS_S = 15.0
+NAMES_SHOWN = 64
 
 
 class ServedNode(Protocol):
@@ -64,6 +71,7 @@ class ServedNode(Protocol):
     driver: Driver
     directory: PeerDirectory
     links: Links
+    sources: SourcePool
     reconnector: Reconnector
     follower: FollowerHandler
     syncer: SyncerHandler
@@ -145,7 +153,7 @@ class Endpoints:
         self.late_heldout: list[tuple[Seq, float]] = []
         """Losses measured after the chain ended."""
         earlier = last_status(ctx.run_dir)
-        self.history = TrainingHistory(earlier.training)
+        self.history = RunHistory(earlier, ctx.log, lambda: self._node.links.names.labels(), self._syncers_status)
         self.evaluation = EvaluationResults(AnswerKeeper(ctx, earlier.answers))
         self._epoch_tokens = read_summary(ctx.run_dir.assets).epoch_tokens
         self._heldout_at: dict[int, float] = {}
@@ -199,6 +207,25 @@ class Endpoints:
     def begin(self, node: ServedNode) -> None:
         """Answer requests from `node`, whose state machine has loaded the chain."""
         self._begun = node
+        ctx = self._ctx
+        node.links.names.keep_in(ctx.run_dir.root)
+        node.links.names.learn([NamedPeer(ctx.identity.peer_id, describe_machine(name=ctx.config.name).host, True)])
+
+    async def _syncers_status(self) -> RunStatus | None:
+        urls = self._node.sources.urls()
+        if not urls or self._node.reconnector.connection == 0:
+            return None
+        request = fetch_status(self._transfers.session, urls[0], counters=self._transfers.counters)
+        status = RunStatus.parse(await try_peer(request, SYNCERS_STATUS_S) or {})
+        return status if status.role == "syncer" and status.run == self.run else None
+
+    def _shown_names(self) -> dict[str, str]:
+        """Return the labels of the servers and electors, and those of as many other peers as fit."""
+        names = self._node.links.names
+        shared = names.shared(each.peer for each in self._node.core.election.roster)
+        labels = names.labels()
+        peers = [*(each.peer for each in shared), *islice(reversed(labels), NAMES_SHOWN)]
+        return {peer: labels[peer] for peer in peers if peer in labels}
 
     async def stop(self) -> None:
         await self._server.stop()
@@ -255,6 +282,7 @@ class Endpoints:
         now = node.driver.now()
         status = node.core.status(now)
         status = replace(status, heldout=(*status.heldout, *self.late_heldout))
+        self.history.note_changes(status, node.core.ledger)
         activity = node.meter.activity(now / 1000)
         if why := self._why_full(activity.idle_s):
             waiting = tuple(replace(each, reason=all_of(why, each.reason), due_ms=None) for each in status.waiting)
@@ -276,7 +304,7 @@ class Endpoints:
             prompts=list(ctx.manifest.evaluation.prompts),
             answers=self.evaluation.answers.answers,
             samples=self._shown_samples(),
-            training=list(self.history.rows),
+            names=self._shown_names(),
             learning_rate=learning_rate(status),
             epoch=epoch_of(status.tokens_total, self._epoch_tokens),
             commit_ages=node.meter.commit_ages(now / 1000),
@@ -296,6 +324,7 @@ class Endpoints:
             refused=self._server.versions.refused(),
             older_peers=self._server.versions.older_peers({each.peer for each in node.links.rights()}),
             kept=node.kept.status(),
+            **self.history.fields(),
             **node.rollback.status(),
             **directory_status(node.directory, ctx.invite),
             **self._transfers.bandwidth.status(),

@@ -495,6 +495,14 @@ class StepDone:
 
 
 @dataclass(frozen=True, slots=True)
+class OptimizerMeasured:
+    """A recent inner step's learning rate, and its gradient norm before clipping. None if unknown or not finite."""
+
+    learning_rate: float | None
+    gradient_norm: float | None
+
+
+@dataclass(frozen=True, slots=True)
 class WorkloadDeclared:
     """The learner's script stated the size of its data and of its steps."""
 
@@ -706,4 +714,5 @@ Event = (
     | RequestEvaluated
     | WorkloadDeclared
     | MetricsReported
+    | OptimizerMeasured
 )

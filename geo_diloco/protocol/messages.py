@@ -362,6 +362,14 @@ class Hello:
     """Whether the sender obeys a `TrainingLimit`. False if it or the syncer is older than version 0.6.0."""
 
 
+class NamedPeer(NamedTuple):
+    """The name that a peer has claimed for its machine. The handlers send and read these, and the core never does."""
+
+    peer: PeerId
+    name: str
+    is_server: bool
+
+
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Welcome:
     """The syncer's answer to an accepted `Hello`."""
@@ -375,6 +383,8 @@ class Welcome:
     """The highest step number that the learner has submitted. It must continue after this step."""
     allotment: Allotment | None
     """The share of the corpus that is assigned to the learner, or None for a peer that does not train."""
+    names: tuple[NamedPeer, ...] = field(default=(), metadata=OPTIONAL, repr=False)
+    """The servers and the electors. Empty if the receiver is older than 0.14.0."""
 
 
 Activity = Literal["training", "paused", "leaving"]
@@ -484,6 +494,9 @@ class Progress:
     """Always `none` if the syncer is older than version 0.6.0."""
     is_accelerated: bool = field(default=False, metadata=OPTIONAL, repr=False)
     """Whether the learner measures on an accelerator, and audits too. False if the syncer is older than 0.13.0."""
+    learning_rate: float | None = field(default=None, metadata=OPTIONAL, repr=False)
+    gradient_norm: float | None = field(default=None, metadata=OPTIONAL, repr=False)
+    """Like `learning_rate`, as in the last `OptimizerMeasured`. Both are None if the syncer is older than 0.14.0."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -566,6 +579,8 @@ class Durable:
     kind: Literal["durable"] = "durable"
     seq: Seq
     digest: Digest
+    names: tuple[NamedPeer, ...] = field(default=(), metadata=OPTIONAL, repr=False)
+    """As in `Welcome`, but only if they have changed."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)

@@ -55,16 +55,17 @@ from geo_diloco.protocol.events import (
     Merged,
     MergeFailed,
     MetricsReported,
+    OptimizerMeasured,
     Paused,
     PlanProposed,
     Received,
+    RelayMissed,
     RequestEvaluated,
     Resumed,
     RollbackAsked,
     SampleTaken,
     Saved,
     Sealed,
-    RelayMissed,
     SeatsWithdrawn,
     SharesRead,
     Sighted,
@@ -341,7 +342,15 @@ class PeerMachine:
                 return chain.replaced(event)
             case EntryLost():
                 return chain.entry_lost(event, now)
-            case Tick() | VotePersisted() | Sighted() | StandbyDialled() | SeatsWithdrawn() | SyncerGone() | RelayMissed():
+            case (
+                Tick()
+                | VotePersisted()
+                | Sighted()
+                | StandbyDialled()
+                | SeatsWithdrawn()
+                | SyncerGone()
+                | RelayMissed()
+            ):
                 return chain.handle_election_event(event, now)
             case DrainAsked():
                 return self._lifecycle.drain()
@@ -635,6 +644,8 @@ def _learner_event(learner: LearnerMachine, event: Event, now: MonoMs) -> list[E
             return learner.workload_declared(event)
         case MetricsReported():
             return learner.metrics_reported(event)
+        case OptimizerMeasured():
+            return learner.optimizer_measured(event)
         case EvaluationOffered():
             return learner.evaluation_offered(event)
         case RequestEvaluated():

@@ -61,6 +61,8 @@ def verdict_lines(health: Health) -> list[str]:
 
 def _plain_lines(status: RunStatus) -> list[str]:
     """Return the default, non-verbose details: progress, loss, amendments and learners."""
+    from geo_diloco.monitoring.changes import change_text, value_text
+
     unit = status.unit if status.is_language_model or status.is_script_run else "tokens or samples"
     commits = "" if status.commits is None else f" in {status.commits:,} commits"
     lines = [*_title_lines(status), f"{status.tokens_total:,} {unit} merged{commits}", *_loss_lines(status)]
@@ -69,6 +71,7 @@ def _plain_lines(status: RunStatus) -> list[str]:
         for name, rule in status.rules.items()
         if rule.amended_at is not None
     ]
+    lines += [change_text(each, status.unit) for each in status.changes if each.kind == "rollback"][-3:]
     if status.from_folder:
         sites = [
             f"  {each.peer[:8]}  {plain_text(each.host)}: held-out {each.heldout:.4f}"
@@ -77,7 +80,14 @@ def _plain_lines(status: RunStatus) -> list[str]:
         ]
         return [*lines, *sites, _export_text(status)]
     lines += [*_plan_lines(status), *_relay_lines(status), *_learner_lines(status, verbose=False)]
-    return [*lines, *_slow_standby_lines(status), *_standing_lines(status), *_refused_lines(status)]
+    return [*lines, *_named(status, _slow_standby_lines(status)), *_standing_lines(status), *_refused_lines(status)]
+
+
+def _named(status: RunStatus, lines: Sequence[str], *, keeps_ids: bool = False) -> list[str]:
+    """Call the peers in these lines by their names. The verbose lists keep the ids, which the owner's commands take."""
+    from geo_diloco.common.peer_names import with_names
+
+    return [with_names(line, status.names, keeps_ids=keeps_ids) for line in lines]
 
 
 def _plan_lines(status: RunStatus) -> list[str]:
@@ -98,7 +108,7 @@ def _relay_lines(status: RunStatus) -> list[str]:
         servers[status.served_by.peer] = "syncer"
     if servers:
         lines.append(f"behind a relay: {', '.join(f'{role} {peer[:8]}' for peer, role in servers.items())}")
-    return lines
+    return _named(status, lines, keeps_ids=True)
 
 
 def _title_lines(status: RunStatus) -> list[str]:
@@ -117,7 +127,8 @@ def _loss_lines(status: RunStatus, *, verbose: bool = False) -> list[str]:
         unit = " nats per token" * status.is_language_model
         lines.append(f"held-out loss {loss:.4f}{unit}{f' at entry {seq}' * verbose}{_loss_age(status)}{first}")
         if names := [plain_text(peer[:8]) for peer in status.heldout_measured_by[:8]]:
-            lines.append(f"  measured by learner{'s' * (len(names) > 1)} {', '.join(names)}, as the syncer is too slow")
+            who = f"learner{'s' * (len(names) > 1)} {', '.join(names)}"
+            lines += _named(status, [f"  measured by {who}, as the syncer is too slow"])
     lines += [f"  {plain_text(name)}: {value:.4g}" for name, value in list(status.metrics.items())[:32]]
     for each in status.heldout_sources[:32]:
         measured = "no held-out data" if each.loss is None else f"{each.loss:.4f}"
@@ -158,7 +169,8 @@ def _lines(status: RunStatus) -> list[str]:
     lines.append(f"term {status.term}, log entry {status.seq}: {counts}")
     if status.lineage:
         lines.append(f"continuing from the owner's reform {status.lineage}")
-    lines += _election_lines(status, status.election) if status.election else []
+    if status.election:
+        lines += _named(status, _election_lines(status, status.election), keeps_ids=True)
     lines += amended_lines({name: dict(rule) for name, rule in status.rules.items()})
     lines += [*_bootstrap_lines(status), *_loss_lines(status, verbose=True)]
     if status.rollback:
@@ -168,9 +180,10 @@ def _lines(status: RunStatus) -> list[str]:
     lines += [*_plan_lines(status), *_relay_lines(status), _bytes_text(status)]
     if status.disk_bytes:
         whose = "the syncer" if status.role == "syncer" else status.peer[:8]
-        lines.append(f"{status.disk_bytes / 1e6:.1f} MB on {whose}'s disk")
-    lines += [*_learner_lines(status), *_standing_lines(status), *_access_lines(status), *_round_lines(status)]
-    return [*lines, *_refused_lines(status), *_bulk_lines(status)]
+        lines += _named(status, [f"{status.disk_bytes / 1e6:.1f} MB on {whose}'s disk"])
+    lines += [*_learner_lines(status), *_standing_lines(status)]
+    rest = [*_access_lines(status), *_round_lines(status), *_refused_lines(status), *_bulk_lines(status)]
+    return [*lines, *_named(status, rest, keeps_ids=True)]
 
 
 def _access_lines(status: RunStatus) -> list[str]:
@@ -197,8 +210,11 @@ def _bytes_text(status: RunStatus) -> str:
 
 
 def _state(status: RunStatus) -> str:
+    from geo_diloco.monitoring.outlook import share_done, share_text
+
     if not status.finished:
-        return f"{status.progress:.0%} done"
+        share = share_done(status.schedule, status.tokens_total, status.progress)
+        return f"{share_text(share)} done" if status.has_end else "no end is set"
     return f"finished: {plain_text(status.finish_reason)}" if status.finish_reason else "finished"
 
 
@@ -342,6 +358,8 @@ def _learner_lines(status: RunStatus, *, verbose: bool = True) -> list[str]:
         loss += "" if learner.heldout is None else f", held-out {learner.heldout:.4f}"
         decimals = 2 if status.is_script_run else 0
         pace = f"{learner.tokens_per_s:.{decimals}f} {status.unit}/s, loss {loss}, {plain_text(learner.doing)}"
+        if learner.state == "silent" and learner.idle_s is not None:
+            pace += f" for {learner.idle_s:.0f} s"
         if status.relay is not None:
             pace += ", relayed" if learner.peer in status.relay.peers else ", direct"
         lines.append(
@@ -420,18 +438,13 @@ def _bulk_lines(status: RunStatus) -> list[str]:
 
 def amended_lines(rules: Mapping[str, Any]) -> list[str]:
     """Return one line for each amended rule, with its value and the sequence number of the amendment."""
+    from geo_diloco.monitoring.changes import value_text
+
     return [
         f"{name} {plain_text(value_text(rule['value']))} (amended at seq {rule['amended_at']})"
         for name, rule in rules.items()
         if rule["amended_at"] is not None
     ]
-
-
-def value_text(value: object) -> str:
-    """Format a rule's value in the form that `amend --set` accepts."""
-    if isinstance(value, bool):
-        return "on" if value else "off"
-    return f"{value:g}" if isinstance(value, float) else str(value)
 
 
 def plain_text(text: object) -> str:

@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from itertools import groupby
 from statistics import fmean, median
 
+from geo_diloco.monitoring.changes import change_text
 from geo_diloco.monitoring.health import Problem, assess
-from geo_diloco.monitoring.outlook import exact_scores
+from geo_diloco.monitoring.outlook import exact_scores, share_done
 from geo_diloco.protocol.reasons import Why
 from geo_diloco.runtime.wire.samples import ExactScore
-from geo_diloco.runtime.wire.status import RunStatus
+from geo_diloco.runtime.wire.status import RunStatus, ScheduleInfo
 
 SHARE_MAX = 0.99
 SMOOTHING_S = 60.0
@@ -43,6 +44,7 @@ class GroupForecast:
     token_factor: float
     fixed_epochs: float | None
     """The budget, if the owner has set it."""
+    budget: int = 0
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -58,6 +60,12 @@ class RunProgress:
     machines: Sequence[MachineProgress] = ()
     problem: Problem | None = None
     forecast: GroupForecast | None = None
+    tokens: int = 0
+    """Trained so far, whether merged or not."""
+    tokens_per_s: float = 0.0
+    limit: ScheduleInfo | None = None
+    changes: Mapping[int, str] | None = None
+    """The rollbacks and amendments by their entries. None until the run's status is known."""
 
 
 class Countdown:
@@ -97,9 +105,10 @@ def training_progress(status: RunStatus, machines: Sequence[MachineProgress]) ->
     learners = [each for each in status.learners if each.connected]
     budget = status.schedule.stop_tokens if status.schedule else 0
     unmerged = sum(max(0, each.tokens - each.tokens_merged) for each in learners)
-    share = max(status.progress, (status.tokens_total + unmerged) / budget if budget else 0.0)
-    rate = sum(each.tokens_per_s for each in learners)
-    losses = [each.loss for each in learners if each.loss is not None]
+    tokens = status.tokens_total + unmerged
+    share = max(share_done(status.schedule, tokens, status.progress), tokens / budget if budget else 0.0)
+    rate = sum(each.tokens_per_s for each in learners if each.is_reporting)
+    losses = [each.loss for each in learners if each.is_reporting and each.loss is not None]
     is_closing = status.finished or share >= 1
     return RunProgress(
         phase="measuring the result" if is_closing else "training",
@@ -111,6 +120,10 @@ def training_progress(status: RunStatus, machines: Sequence[MachineProgress]) ->
         machines=machines,
         problem=next((each for each in assess(status).problems if each.code not in _SHOWN_BY_MACHINES), None),
         forecast=None if is_closing else _forecast(status, machines, share),
+        tokens=status.tokens_total if status.finished else tokens,
+        tokens_per_s=0.0 if is_closing else rate,
+        limit=status.schedule,
+        changes={each.seq: change_text(each, status.unit) for each in status.changes},
     )
 
 
@@ -132,4 +145,5 @@ def _forecast(status: RunStatus, machines: Sequence[MachineProgress], share: flo
         is_alone_here=bool(own_rate),
         token_factor=status.plan.token_factor,
         fixed_epochs=None if status.plan.own_budget else status.epoch * budget / status.tokens_total,
+        budget=budget,
     )

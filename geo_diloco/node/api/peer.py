@@ -372,6 +372,7 @@ class Peer:
             cursor=self._reader.cursor,
             save_every_s=self.config.save_every_s,
             sets_learning_rate=sets_learning_rate,
+            reports_optimizer=True,
             pace_ms=self.config.pace_ms,
             control=self.control,
         )

@@ -38,7 +38,7 @@ from geo_diloco.runtime.wire.status import (
 )
 
 LATE_FILE = "heldout.json"
-_MEASURED = ("heldout_sources", "metrics", "prompts", "answers", "training", "setbacks")
+_MEASURED = ("heldout_sources", "metrics", "prompts", "answers", "training", "sites", "changes", "names", "setbacks")
 """The status fields that are not in the chain, and so come from the peer's last saved status."""
 
 

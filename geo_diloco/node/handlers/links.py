@@ -16,6 +16,7 @@ from geo_diloco.common.observability import EventLog
 from geo_diloco.common.wording import brief_text_of
 from geo_diloco.errors import LocalProtocolError, RefusedError, RemoteProtocolError, TransferError
 from geo_diloco.manifest import BootId, PeerId, RunId
+from geo_diloco.node.handlers.names import SHARED_MAX, NameBook
 from geo_diloco.node.handlers.probe import Connect, SyncerProbe
 from geo_diloco.protocol.access import Rights
 from geo_diloco.protocol.ballots import Append, Need, Refuse
@@ -24,13 +25,16 @@ from geo_diloco.protocol.events import Connected, Disconnected, Received
 from geo_diloco.protocol.messages import (
     AuditReport,
     CollectorTable,
+    Durable,
     Envelope,
     EvaluationReport,
     Goodbye,
     Hello,
     LearnerLoss,
     Message,
+    NamedPeer,
     Progress,
+    Welcome,
 )
 from geo_diloco.runtime.driver import Driver, Interpreter
 from geo_diloco.runtime.net.control import CLOSE_PROTOCOL, ControlLink
@@ -112,6 +116,10 @@ class Links:
         self._asked_at: dict[PeerId, int] = {}
         """When each peer was last sent `Need`, oldest first."""
         self._probe = SyncerProbe(driver, connect, url_of, lambda peer: peer in self._links)
+        self.names = NameBook()
+        self._names_sent: dict[PeerId, tuple[NamedPeer, ...]] = {}
+        """What each connected peer was last told."""
+        log.with_names = self.names.in_text
 
     def interpreters(self) -> Mapping[type, Interpreter]:
         return {Send: self._send, CloseConnection: self._close}
@@ -177,6 +185,7 @@ class Links:
         links.remove(link)
         if not links:
             del self._links[link.peer]
+            self._names_sent.pop(link.peer, None)
             self._driver.feed(Disconnected(link.peer, reason))
             self._probe.disconnected(link.peer)
 
@@ -214,14 +223,26 @@ class Links:
         )
         self._driver.feed(event)
 
+    def _take_names(self, link: ControlLink, message: Message) -> Message:
+        """Learn the names in a message, and return it without those that only the handlers use."""
+        may_serve = link.rights.role == "standby"
+        if isinstance(message, Hello):
+            self.names.learn([NamedPeer(link.peer, message.host, may_serve and bool(message.address))])
+        if not (isinstance(message, Welcome | Durable) and message.names):
+            return message
+        if may_serve:
+            self.names.learn(message.names[:SHARED_MAX])
+        return replace(message, names=())
+
     def _deliver(self, link: ControlLink, envelope: Envelope) -> None:
+        message = self._take_names(link, envelope.message)
         self._driver.feed(
             Received(
                 envelope.sender,
                 envelope.branch,
                 envelope.term,
                 envelope.boot,
-                envelope.message,
+                message,
                 link.evidence,
                 role=link.rights.role,
             )
@@ -314,7 +335,19 @@ class Links:
         elif effect.dial:
             self._dial(effect)
 
+    def _with_new_names(self, message: Welcome | Durable, to: PeerId) -> Welcome | Durable:
+        names = self.names.shared(each.peer for each in self._driver.core.election.roster)
+        if isinstance(message, Durable) and names == self._names_sent.get(to):
+            return message
+        self._names_sent[to] = names
+        return replace(message, names=names)
+
     def _send_on(self, effect: Send, link: ControlLink) -> None:
+        knows_site_details = link.release and link.release.knows_site_details
+        if isinstance(effect.message, Welcome | Durable) and knows_site_details:
+            effect = replace(effect, message=self._with_new_names(effect.message, effect.to))
+        if isinstance(effect.message, Progress) and not knows_site_details:
+            effect = replace(effect, message=replace(effect.message, learning_rate=None, gradient_norm=None))
         if isinstance(effect.message, Goodbye) and not (link.release and link.release.knows_ended_scripts):
             effect = replace(effect, message=replace(effect.message, has_ended=False))
         if isinstance(effect.message, Progress) and not (link.release and link.release.knows_accelerators):

@@ -1,15 +1,34 @@
-"""Record the learners' training loss and the learning rate over the run, for the dashboard."""
+"""Record what the chain does not keep: the learners' curves, and all of the owner's rollbacks and amendments.
+
+The syncer samples the curves. A standby copies its history now and then, so that the history outlasts a takeover.
+"""
 
 from __future__ import annotations
 
 import asyncio
+import heapq
+import math
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from typing import Any, TypeVar
 
+from geo_diloco.common.observability import EventLog
+from geo_diloco.monitoring.changes import change_text, current_changes
+from geo_diloco.protocol.chain.ledger import Ledger
+from geo_diloco.protocol.messages import completed_rollback
 from geo_diloco.protocol.status import PeerStatus
 from geo_diloco.runtime.driver import Driver
+from geo_diloco.runtime.wire.status import ChangeInfo, LearnerInfo, RunStatus, SiteCurve, SiteRow, learner_infos
 from geo_diloco.training.learner.schedule import schedule_factor
 
 SAMPLE_S = 2.0
+COPY_EVERY_SAMPLES = 30
 ROWS_MAX = 512
+SITES_MAX = 12
+SITE_ROWS_MAX = 256
+ALL_SITE_ROWS_MAX = 1536
+"""Every status carries these rows over the syncer's uplink, at about 45 bytes each."""
+CHANGES_MAX = 128
+Row = TypeVar("Row", bound=tuple[Any, ...])
 
 
 def learning_rate(status: PeerStatus) -> float:
@@ -18,31 +37,113 @@ def learning_rate(status: PeerStatus) -> float:
     return inner.learning_rate * schedule_factor(status.progress, inner, status.rules.cooldown.progress)
 
 
-class TrainingHistory:
-    """Rows of merged tokens, training loss and learning rate, while this process is the syncer."""
+class RunHistory:
+    """The bounded histories of a founder or standby. Curves are over merged tokens."""
 
-    def __init__(self, earlier: list[tuple[int, float, float]]) -> None:
-        self.rows = earlier[-ROWS_MAX:]
-        self._every_s = SAMPLE_S
+    def __init__(
+        self,
+        earlier: RunStatus,
+        log: EventLog,
+        labels: Callable[[], Mapping[str, str]],
+        syncers_status: Callable[[], Awaitable[RunStatus | None]],
+    ) -> None:
+        """`earlier` is the status with which this peer last left. `labels` returns what to call each peer."""
+        self._log = log
+        self._labels = labels
+        self._syncers_status = syncers_status
+        self._training: list[tuple[int, float, float]] = []
+        self._sites: dict[str, SiteCurve] = {}
+        self._changes: dict[int, ChangeInfo] = {}
+        self._first_seq: int | None = None
+        """Changes up to this entry were made before this process began, and are not logged."""
+        self.adopt(earlier)
+
+    def fields(self) -> dict[str, Any]:
+        """Return this history's part of `RunStatus`."""
+        changes = [self._changes[seq] for seq in sorted(self._changes)]
+        return {"training": list(self._training), "sites": list(self._sites.values()), "changes": changes}
 
     async def run(self, driver: Driver) -> None:
+        core = driver.core
+        samples = 0
         while True:
-            await asyncio.sleep(self._every_s)
-            if driver.core.serves and driver.core.ledger.finished is None:
-                self.add(driver.core.status(driver.now()))
+            await asyncio.sleep(SAMPLE_S)
+            samples += 1
+            status = core.status(driver.now())
+            self.note_changes(status, core.ledger)
+            if core.ledger.finished is not None:
+                continue
+            if core.serves:
+                self.sample(status)
+            elif samples % COPY_EVERY_SAMPLES == 0:
+                syncers = await self._syncers_status()
+                if syncers is not None and not core.serves:
+                    self.adopt(syncers)
 
-    def add(self, status: PeerStatus) -> None:
-        """Add a row with the learners' mean loss, weighted by their speeds.
+    def adopt(self, status: RunStatus) -> None:
+        """Take over the history in a status. One from an earlier release lacks some of it."""
+        if status.training:
+            self._training = status.training[-ROWS_MAX:]
+        if sites := status.sites[:SITES_MAX]:
+            self._sites = {each.peer: each.model_copy(update={"rows": each.rows[-SITE_ROWS_MAX:]}) for each in sites}
+        self._keep_changes(status.changes[-CHANGES_MAX:])
 
-        When the history is full, drop every second row and double the interval between rows.
-        """
-        losses = [
-            (each.tokens_per_s or 1, each.loss) for each in status.learners if each.connected and each.loss is not None
-        ]
-        if not losses or (self.rows and self.rows[-1][0] == status.tokens_total):
-            return
-        mean = sum(rate * loss for rate, loss in losses) / sum(rate for rate, _ in losses)
-        self.rows = [row for row in self.rows if row[0] < status.tokens_total]  # a reform can go back
-        self.rows.append((status.tokens_total, mean, learning_rate(status)))
-        if len(self.rows) > ROWS_MAX:
-            self.rows, self._every_s = self.rows[::2], 2 * self._every_s
+    def note_changes(self, status: PeerStatus, ledger: Ledger) -> None:
+        """Record the changes that are in force, and forget those that a reform has abandoned."""
+        if self._first_seq is None:
+            self._first_seq = ledger.seq
+        for seq, change in list(self._changes.items()):
+            if change.lineage < ledger.lineage and seq >= ledger.roster_seq:
+                del self._changes[seq]
+        current = current_changes(status, completed_rollback(ledger.heads))
+        new = [each for each in current if each.seq not in self._changes]
+        self._keep_changes(new)
+        for change in new:
+            if change.seq > self._first_seq:
+                self._log.note("owner", change_text(change, "tokens" if status.rules.script is None else "samples"))
+
+    def _keep_changes(self, changes: Sequence[ChangeInfo]) -> None:
+        known = {each.seq: each for each in changes} | self._changes
+        self._changes = {seq: known[seq] for seq in sorted(known)[-CHANGES_MAX:]}
+
+    def sample(self, status: PeerStatus) -> None:
+        """Add a row for each learner that trains, and one with their mean loss, weighted by their speeds."""
+        tokens = status.tokens_total
+        learners = [each for each in learner_infos(status) if each.is_reporting and each.step_time_ms]
+        losses = [(each.tokens_per_s or 1, each.loss) for each in learners if each.loss is not None]
+        if losses:
+            mean = sum(rate * loss for rate, loss in losses) / sum(rate for rate, _ in losses)
+            self._training = _with_row(self._training, (tokens, mean, learning_rate(status)), ROWS_MAX)
+        largest = heapq.nlargest(SITES_MAX, learners, key=lambda each: (each.tokens_merged, each.peer))
+        labels = self._labels()
+        for learner in largest:
+            earlier = self._sites.pop(learner.peer, SiteCurve())
+            rows = _with_row(earlier.rows, _site_row(tokens, learner), SITE_ROWS_MAX)
+            name = labels.get(learner.peer, learner.peer[:8])
+            self._sites[learner.peer] = SiteCurve(peer=learner.peer, name=name, rows=rows)
+        recent = list(self._sites.values())[-SITES_MAX:]
+        rows_max = ALL_SITE_ROWS_MAX // max(1, len(recent))
+        self._sites = {each.peer: each.model_copy(update={"rows": _thinned(each.rows, rows_max)}) for each in recent}
+
+
+def _site_row(tokens: int, learner: LearnerInfo) -> SiteRow:
+    values = learner.loss, learner.tokens_per_s, learner.learning_rate, learner.gradient_norm
+    return SiteRow(tokens, *map(_rounded, values))
+
+
+def _rounded(value: float | None) -> float | None:
+    return None if value is None or not math.isfinite(value) else float(f"{value:.5g}")
+
+
+def _with_row(rows: list[Row], row: Row, rows_max: int) -> list[Row]:
+    """Append a row that starts with the merged tokens. It replaces those that are no earlier, as after a reform."""
+    return _thinned([*(each for each in rows if each[0] < row[0]), row], rows_max)
+
+
+def _thinned(rows: list[Row], rows_max: int) -> list[Row]:
+    """Drop the rows that lie closest between their neighbours, which keeps the first and the newest."""
+    rows = list(rows)
+    while len(rows) > rows_max:
+        gaps = [after[0] - before[0] for before, after in zip(rows, rows[2:], strict=False)]
+        del rows[1 + gaps.index(min(gaps))]
+    return rows

@@ -13,8 +13,10 @@ from pathlib import Path
 from geo_diloco import system
 from geo_diloco.common.observability import EventLog
 from geo_diloco.common.wording import brief_text_of, text_of
+from geo_diloco.config.quantities import tokens_text
 from geo_diloco.manifest import RunRules
-from geo_diloco.monitoring.outlook import setback_lines
+from geo_diloco.monitoring.outlook import setback_lines, share_done, share_text
+from geo_diloco.monitoring.problems import silence_text, silent_learners
 from geo_diloco.node.folder.finished import last_status
 from geo_diloco.node.folder.rundir import RunDir, export_command
 from geo_diloco.node.services.setbacks import SetbackMeter
@@ -24,6 +26,7 @@ from geo_diloco.protocol.reasons import Reason, Why
 from geo_diloco.protocol.status import LearnerStatus, PeerStatus, Waiting
 from geo_diloco.runtime.driver import Driver
 from geo_diloco.runtime.wire.plan_text import worth_text
+from geo_diloco.runtime.wire.status import PlanInfo, RunStatus, learner_infos, schedule_info
 
 POLL_S = 5.0
 FIRST_S = 10.0
@@ -67,6 +70,7 @@ class ProgressLogger:
         self._commits = -1
         """The commit count at the last periodic line."""
         self._has_logged_first_commit = False
+        self._silent: set[str] = set()
         self._schedule = ""
         """The sync interval and the codecs at the last poll as syncer."""
         self.relay_problem = relay_problem
@@ -117,6 +121,7 @@ class ProgressLogger:
                 self._log.note("syncer", "this peer is now the syncer", resolves=("link", "election"))
         if self._serves:
             self._log_learner_changes(status.learners)
+            self._log_silence(status)
             self._log_first_commit(status)
             self._log_schedule_change(status.rules)
             self._commits = status.num_commits if self._commits < 0 else self._commits
@@ -128,7 +133,7 @@ class ProgressLogger:
     # ---- what changed ----
 
     def _log_learner_changes(self, learners: tuple[LearnerStatus, ...]) -> None:
-        connected: dict[str, str] = {each.peer: f"{each.peer[:8]} ({each.host})" for each in learners if each.connected}
+        connected: dict[str, str] = {each.peer: each.host or each.peer[:8] for each in learners if each.connected}
         before, self._connected = self._connected or {}, connected
         for changed, verb in (
             ([connected[peer] for peer in connected if peer not in before], "joined"),
@@ -137,6 +142,16 @@ class ProgressLogger:
             names = [*changed[:NAMED_MAX], f"{len(changed) - NAMED_MAX} more"][: len(changed)]
             if names:
                 self._log.note("learners", f"{', '.join(names)} {verb}; {_plural(len(connected), 'learner')} now")
+
+    def _log_silence(self, status: PeerStatus) -> None:
+        """Name the learners that have fallen silent. A group's owner sees them in the view of the run instead."""
+        plan = PlanInfo(resting=sorted(status.plan.resting)) if status.plan else None
+        schedule = schedule_info(status.rules, status.deadline_ms)
+        shown = RunStatus(learners=learner_infos(status), plan=plan, schedule=schedule)
+        silent = silent_learners(shown)
+        if new := [each for each in silent if each.peer not in self._silent]:
+            self._log.note("learners", silence_text(shown, new))
+        self._silent = {each.peer for each in silent}
 
     def _log_first_commit(self, status: PeerStatus) -> None:
         if self._commits == 0 < status.num_commits and not self._has_logged_first_commit:
@@ -153,7 +168,7 @@ class ProgressLogger:
     # ---- the periodic line ----
 
     def _text(self, status: PeerStatus) -> str:
-        run = f"{status.progress:.0%} of the run is done, {_plural(status.num_commits, 'commit')}"
+        run = f"{_done_text(status)}, {_plural(status.num_commits, 'commit')}"
         if problem := self.relay_problem():
             return f"{run}; only this peer's own network can reach it, because {problem}"
         if self._serves:
@@ -181,8 +196,10 @@ class ProgressLogger:
             invite = self._folder / "invite-learner.txt"  # never suggest invite.txt, which lets its holder serve
             where = f"the invite in {system.quote(str(invite))}" if invite.exists() else "an invite from the owner"
             return f"no learners are connected: they can join with {where}"
-        rate = sum(each.tokens_per_s or 0 for each in connected)
-        return f"{_plural(len(connected), 'learner')}{f' at {rate} {_unit(status)}/s' if rate else ''}"
+        heard = [each for each in connected if each.doing.code != Why.SILENT.name]
+        rate = sum(each.tokens_per_s or 0 for each in heard)
+        silent = f", and {len(connected) - len(heard)} silent" if len(heard) < len(connected) else ""
+        return f"{_plural(len(heard), 'learner')}{f' at {rate} {_unit(status)}/s' if rate else ''}{silent}"
 
     def _loss_text(self, status: PeerStatus) -> str:
         """Describe the newest held-out loss, unless a rollback has discarded the weights that it measured."""
@@ -236,6 +253,13 @@ class ProgressLogger:
             where = "on the machine of the founder, or of a standby that took over"
             return [*parts, f"the model: run `{command}` {where}"]
         return [*parts, f"the model: {export_command(self._folder, has_adapter=self._has_adapter)}"]
+
+
+def _done_text(status: PeerStatus) -> str:
+    rule = schedule_info(status.rules)
+    if not (rule.has_end or status.progress):
+        return f"{tokens_text(status.tokens_total)} {_unit(status)} are merged"
+    return f"{share_text(share_done(rule, status.tokens_total, status.progress))} of the run is done"
 
 
 def _unit(status: PeerStatus) -> str:

@@ -34,6 +34,7 @@ from geo_diloco.protocol.events import (
     DeltaEncoded,
     EvaluationOffered,
     MetricsReported,
+    OptimizerMeasured,
     RequestEvaluated,
     Resumed,
     SampleTaken,
@@ -130,6 +131,7 @@ class LearnerMachine:
         self._cursor = 0
         self._step_time_us = 0
         self._loss: float | None = None
+        self._optimizer = OptimizerMeasured(None, None)
         self._heldout: tuple[float, float] | None = None
         self._evaluation_offer: EvaluationOffer = "none"
         self._is_accelerated = False
@@ -705,6 +707,10 @@ class LearnerMachine:
             ]
         return effects
 
+    def optimizer_measured(self, event: OptimizerMeasured) -> list[Effect]:
+        self._optimizer = event
+        return []
+
     def _warn_if_behind(self) -> list[Effect]:
         rates = self.downlink.take_warning(len(self.accounts))
         if rates is None or not self._rules.policies.excuses_lagging_learners:
@@ -793,6 +799,8 @@ class LearnerMachine:
             heldout=self._heldout,
             evaluates=self._evaluation_offer if self.limit.syncer_sets_limits else "none",
             is_accelerated=self._is_accelerated,
+            learning_rate=self._optimizer.learning_rate,
+            gradient_norm=self._optimizer.gradient_norm,
             workload=self._workload,
             metrics=self._take_metrics(),
             backlog=self._reported_backlog,

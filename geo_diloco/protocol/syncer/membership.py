@@ -85,6 +85,8 @@ class Member:
     upload_bytes_per_s: int = 0
     download_bytes_per_s: int = 0
     loss: float | None = None
+    learning_rate: float | None = None
+    gradient_norm: float | None = None
     heldout: tuple[float, float] | None = None
     rate_windows: tuple[tuple[MonoMs, int], ...] = ()
     """The time and token count at the start of the current rate window and of the previous one."""
@@ -187,6 +189,9 @@ class Member:
             heldout=self.heldout,
             step_tokens=self.batch,
             said_goodbye=self.said_goodbye,
+            idle_ms=now - self.last_seen_at,
+            learning_rate=self.learning_rate,
+            gradient_norm=self.gradient_norm,
         )
 
     @property
@@ -391,6 +396,8 @@ class Membership:
             member.step_time_us = min(max(progress.step_time_us, 1), 3_600 * MICRO)
         member.upload_bytes_per_s = progress.upload_bytes_per_s
         member.download_bytes_per_s = progress.download_bytes_per_s
+        member.learning_rate = progress.learning_rate
+        member.gradient_norm = progress.gradient_norm
         member.loss, member.uplink = progress.loss, progress.uplink
         if isinstance(member.uplink, str):
             member.uplink = member.uplink[:HOST_CHARACTERS_MAX]

@@ -48,7 +48,7 @@ def plan_fields(status: PeerStatus) -> dict[str, Any] | None:
         text += f". The links are slow, so {' and '.join(thinned)} are sparse"
     is_saturated = is_split_fully and is_short(rules, len(learners))
     if is_saturated:
-        text += ". The step cannot be split further, so more learners would finish sooner at a higher loss"
+        text += ". Steps cannot get smaller, so more learners would finish sooner, but at a higher loss"
     budget = own_budget(rules) if has_adaptive_budget(rules) else 0
     if 0 < budget < rules.stop.tokens:
         text += f". To keep the quality, the run trains {rules.stop.tokens / budget:.2f} times one machine's tokens"
@@ -101,18 +101,21 @@ def _step_text(rules: RunRules, plan: FleetPlan, learners: Sequence[LearnerStatu
     if rules.keeps_quality and plan.step_samples:
         sizes = [plan.step_samples, *plan.own_tokens.values()]
         step = f"steps of {_range_text(sizes)} of {rules.tokens_per_step} tokens"
+        unit = "tokens"
         taken = [each.step_tokens for each in learners if each.step_tokens]
         is_at_floor = bool(taken) and median_low(taken) > TOLERANCE * max(sizes)
         is_split_fully = is_at_floor and not has_adaptive_budget(rules)
     else:
         sizes = [plan.batch_size, *(each.batch_size for each in plan.own_batches)]
         step = "steps of one sequence" if full_size == 1 else f"steps of {_range_text(sizes)} of {full_size} sequences"
+        unit = "sequences"
         sequence_tokens = max(1, rules.tokens_per_step / full_size)
         taken = [max(1, round(each.step_tokens / sequence_tokens)) for each in learners if each.step_tokens]
         is_at_floor = bool(taken) and median_low(taken) > max(sizes)
         is_split_fully = is_at_floor or max(sizes) == 1
     if is_at_floor:
-        step += f" (the learners' devices or scripts take {_range_text(taken)})"
+        reason = f"the plan wants {_range_text(sizes)}, but the learners' devices or scripts take {min(taken)} or more"
+        step = f"steps of {_range_text(taken)} {unit} ({reason})"
     return step, is_split_fully
 
 

@@ -130,6 +130,11 @@ class PeerRelease:
         return not self.is_before("0.14.0")
 
     @property
+    def knows_site_details(self) -> bool:
+        """Whether the release accepts peers' names, and a `Progress` with a learning rate and a gradient norm."""
+        return not self.is_before("0.14.0")
+
+    @property
     def knows_accelerators(self) -> bool:
         """Whether the release accepts a `Progress` that says that the learner has an accelerator."""
         return not self.is_before("0.13.0")

@@ -17,6 +17,7 @@ from typing import Annotated, Any, NamedTuple
 from pydantic import BaseModel, ConfigDict, Field, PlainSerializer, Strict, ValidateAs, ValidationError
 
 from geo_diloco.common.observability import Counters
+from geo_diloco.common.peer_names import name_in
 from geo_diloco.common.wording import text_of
 from geo_diloco.errors import RemoteProtocolError
 from geo_diloco.manifest import RunRules, ScriptSpec
@@ -64,6 +65,18 @@ class LossRow(NamedTuple):
     """Seconds since the run opened."""
 
 
+class SiteRow(NamedTuple):
+    """What a learner reported when the run had merged `tokens`."""
+
+    tokens: int
+    loss: float | None = None
+    tokens_per_s: float | None = None
+    learning_rate: float | None = None
+    gradient_norm: float | None = None
+
+
+_SiteItems = Annotated[tuple[int, float | None, float | None, float | None, float | None], Strict(False)]
+_JsonSiteRow = Annotated[SiteRow, ValidateAs(_SiteItems, SiteRow._make), _AS_LIST]
 _LossItems = Annotated[tuple[int, float, float], Strict(False)]
 _CurveItems = Annotated[tuple[int, int, int, float], Strict(False)]
 _JsonLossRow = Annotated[LossRow, ValidateAs(_LossItems, LossRow._make), _AS_LIST]
@@ -99,6 +112,22 @@ class AmendmentInfo(_StatusModel):
     order: str
 
 
+class ChangeInfo(_StatusModel):
+    """A rollback or an amendment."""
+
+    seq: int = 0
+    lineage: int = 0  # the run's, when the change was recorded
+    tokens: int = 0  # merged until then
+    kind: str = ""  # "rollback" or "amendment"
+    settings: str = ""
+
+
+class SiteCurve(_StatusModel):
+    peer: str = ""
+    name: str = ""
+    rows: list[_JsonSiteRow] = []
+
+
 class LearnerInfo(_StatusModel):
     peer: str = ""
     host: str = ""
@@ -118,6 +147,15 @@ class LearnerInfo(_StatusModel):
     rounds: int = 0
     heldout: float | None = None  # of the run's model on this learner's own data, in a run without a corpus
     first_heldout: float | None = None
+    learning_rate: float | None = None
+    gradient_norm: float | None = None  # before clipping; only the built-in loop reports it
+    idle_s: float | None = None  # since it last connected or reported a step; None before 0.14.0
+    has_left: bool = False  # it said goodbye
+
+    @property
+    def is_reporting(self) -> bool:
+        """Whether its loss and speed are current."""
+        return self.connected and self.state not in (Why.SILENT.name, Why.PAUSED.name, Why.LEAVING.name)
 
     @property
     def state(self) -> str:
@@ -157,6 +195,10 @@ class ScheduleInfo(_StatusModel):
     stop_commits: int = 0
     stop_minutes: float = 0.0
     deadline_s: float | None = None  # on the syncer: what is left of `stop_minutes`; 0 once any limit is reached
+
+    @property
+    def has_end(self) -> bool:
+        return bool(self.stop_tokens or self.stop_commits or self.stop_minutes)
 
 
 class PlanInfo(_StatusModel):
@@ -449,7 +491,10 @@ class RunStatus(_StatusModel):
     prompts: list[str] = []
     answers: list[AnswersInfo] = []  # this peer's first and newest few
     samples: SamplesInfo | None = None  # for a fine-tune's report
-    training: list[TrainingRow] = []  # while this peer was the syncer
+    training: list[TrainingRow] = []
+    sites: list[SiteCurve] = []  # of the largest contributors
+    changes: list[ChangeInfo] = []
+    names: dict[str, str] = {}  # what to call the servers, the electors and some learners, by their own claims
     learning_rate: float | None = None  # of the manifest's schedule, now
     tokens_total: int = 0
     epoch: float | None = None  # passes over the corpus so far, if its size is known
@@ -524,6 +569,13 @@ class RunStatus(_StatusModel):
         """The newest held-out loss, or None if there is none or a rollback has discarded the weights it measured."""
         return self.heldout[-1].loss if self.heldout and self.heldout[-1].seq >= self.rollback else None
 
+    def name_of(self, learner: LearnerInfo) -> str:
+        return self.names.get(learner.peer) or name_in(learner.host) or learner.peer[:8]
+
+    @property
+    def has_end(self) -> bool:
+        return self.schedule is None or self.schedule.has_end
+
     @property
     def unit(self) -> str:
         """What the run's token counts count."""
@@ -591,7 +643,7 @@ def build_status(
     `heldout_at` maps a seq to the time of its evaluation in seconds since the run opened.
     """
     assert fields.keys() <= RunStatus.model_fields.keys(), "declare new fields in RunStatus"
-    merged, present = {each.peer: each for each in core.contributors}, {each.peer for each in core.learners}
+    present = {each.peer for each in core.learners}
     exact, ages = {each.seq: each for each in core.rounds}, commit_ages or {}
     status = RunStatus(
         role=core.role,
@@ -608,7 +660,7 @@ def build_status(
         progress=core.progress if core.finished is None else 1.0,
         rules=rule_infos(core.rules, core.amended),
         amended=[AmendmentInfo(number=each.number, seq=each.seq, order=each.order) for each in core.amended],
-        learners=[_learner(each, merged.get(each.peer)) for each in core.learners],
+        learners=learner_infos(core),
         contributors=top_contributors((each for each in core.contributors if each.peer not in present), {}),
         curve=loss_curve(core.heldout, core.totals),
         timeline=[
@@ -723,6 +775,11 @@ def _served_by(election: ElectionStatus) -> SyncerInfo | None:
     return SyncerInfo(peer=election.syncer[0], address=election.syncer[1])
 
 
+def learner_infos(core: PeerStatus) -> list[LearnerInfo]:
+    merged = {each.peer: each for each in core.contributors}
+    return [_learner(each, merged.get(each.peer)) for each in core.learners]
+
+
 def _is_stepping(learner: LearnerStatus) -> bool:
     return learner.doing.code in (Why.TRAINING.name, Why.UPLOADING.name)
 
@@ -739,6 +796,10 @@ def _learner(learner: LearnerStatus, merged: Contributor | None) -> LearnerInfo:
         rounds=merged.rounds if merged else 0,
         tokens_per_s=rate if learner.connected else 0.0,
         step_time_ms=learner.step_time_us / 1000,
+        learning_rate=learner.learning_rate,
+        gradient_norm=learner.gradient_norm,
+        idle_s=learner.idle_ms / 1000,
+        has_left=learner.said_goodbye,
         first_heldout=learner.heldout[0] if learner.heldout else None,
         heldout=learner.heldout[1] if learner.heldout else None,
         uplink=text_of(learner.uplink),

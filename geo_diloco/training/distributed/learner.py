@@ -12,7 +12,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from geo_diloco.errors import UserError
 from geo_diloco.training.checkpoint.saving import Stateful
 from geo_diloco.training.learner.port import Accept, Order
-from geo_diloco.training.learner.step import LOSS_EVERY_STEPS, Learner, checked_tokens
+from geo_diloco.training.learner.step import Learner, checked_tokens
 from geo_diloco.training.lifecycle.control import TrainingControl
 from geo_diloco.training.state.local import TrainingState
 
@@ -71,6 +71,10 @@ class DistributedLearner(Learner):
     def _declare_workload(self, *, rows: int, samples: int, step_samples: int) -> None:
         if self._inner is not None:
             self._inner._declare_workload(rows=rows, samples=samples, step_samples=step_samples)
+
+    def _note_gradient_norm(self, norm: Tensor) -> None:
+        if self._inner is not None:
+            self._inner._note_gradient_norm(norm)
 
     def _restart_step_clock(self) -> None:
         if self._inner is not None:
@@ -144,7 +148,7 @@ class DistributedLearner(Learner):
 
     def _loss_value(self, loss: Tensor | float | None) -> float | None:
         if isinstance(loss, Tensor):
-            if loss.device.type != "cpu" and (self.num_steps - self._first_step) % LOSS_EVERY_STEPS:
+            if loss.device.type != "cpu" and not self._reads_accelerator:
                 return None
             loss = loss.detach()
         try:

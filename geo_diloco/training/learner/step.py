@@ -30,6 +30,7 @@ from geo_diloco.protocol.events import (
     LimitLifted,
     LimitReached,
     MetricsReported,
+    OptimizerMeasured,
     Paused,
     SiteEvaluated,
     StopRequested,
@@ -62,7 +63,7 @@ from geo_diloco.training.lifecycle.control import TrainingControl
 from geo_diloco.training.lifecycle.deadline import plan_leave
 from geo_diloco.training.lifecycle.divergence import DivergenceGuard
 from geo_diloco.training.lifecycle.heap import SETTLING_ELEMENTS_MIN, SETTLING_STEPS, release_free_memory
-from geo_diloco.training.lifecycle.metrics import MetricBuffer
+from geo_diloco.training.lifecycle.metrics import REPORT_EVERY_S, MetricBuffer
 from geo_diloco.training.models.buffers import unsynchronised_warning
 from geo_diloco.training.state.buffers import FixedBufferWatch
 from geo_diloco.training.state.local import LoadFragment, Optimizers, TrainingState
@@ -102,6 +103,8 @@ class LearnerSetup:
     """The shortest interval between checkpoints (see `SAVE_SHARE`). 0 disables periodic checkpoints."""
     sets_learning_rate: bool = True
     """Whether to apply the manifest's learning rate schedule."""
+    reports_optimizer: bool = False
+    """Whether to report the learning rate and the gradient norm. Only a real node has a use for them."""
     pace_ms: int = 0
     """The minimum duration of an inner step. Benchmarks use it to imitate a larger model."""
     clock: Callable[[], float] = time.perf_counter
@@ -183,6 +186,8 @@ class Learner:
         self._sizer: StepSizer | None = None
         self._evaluate: Callable[[], None] | None = None
         self._loss: float | None = None
+        self._gradient_norm: Tensor | None = None
+        self._optimizer_due_at = -math.inf
         self._first_tokens = self.num_tokens
         self._first_step = self.num_steps
         self._num_saves = self._extensions = 0
@@ -233,6 +238,8 @@ class Learner:
             self._sizer.step_done()
         if self.num_steps - self._first_step < SETTLING_STEPS:
             self._trim_heap()
+        if self._setup.reports_optimizer:
+            self._report_optimizer()
         self._keep_pace()
         boundary = self.boundary(tokens, loss)
         order: Order | None = None
@@ -246,6 +253,25 @@ class Learner:
             began = self._setup.clock()
             order = self._port.wait_order(accept)
             self.seconds_waited += self._setup.clock() - began
+
+    def _note_gradient_norm(self, norm: Tensor) -> None:
+        """Keep the norm of the whole model's gradient in this step, without reading it."""
+        self._gradient_norm = norm
+
+    def _report_optimizer(self) -> None:
+        """Report the step's rate and gradient norm. On an accelerator, that waits for a step whose loss is read."""
+        is_on_cpu = self.replica.weights.device.type == "cpu"
+        now = time.monotonic()
+        if now < self._optimizer_due_at or not (is_on_cpu or self._reads_accelerator):
+            return
+        self._optimizer_due_at = now + REPORT_EVERY_S
+        rate = next((group.get("lr") for group in self.optimizer.param_groups), None)
+        self._port.send(OptimizerMeasured(_finite(rate), _finite(self._gradient_norm)))
+
+    @property
+    def _reads_accelerator(self) -> bool:
+        """Whether the step that is being reported may wait for the device."""
+        return (self.num_steps - self._first_step) % LOSS_EVERY_STEPS == 0
 
     def _restart_step_clock(self) -> None:
         self._step_started_at = self._setup.clock()
@@ -768,7 +794,7 @@ class Learner:
     def _read_loss(self, loss: Tensor | float | None) -> bool:
         """Return True if the loss shows that the model has diverged."""
         if isinstance(loss, Tensor):
-            if loss.device.type != "cpu" and (self.num_steps - self._first_step) % LOSS_EVERY_STEPS != 0:
+            if loss.device.type != "cpu" and not self._reads_accelerator:
                 return False
             loss = loss.detach()
         if loss is None:
@@ -833,6 +859,11 @@ class Learner:
         if self._first_step:
             text += "; a scheduler resumes only if it is passed to learner.register_scheduler"
         self._port.note("schedule", text)
+
+
+def _finite(value: Tensor | float | None) -> float | None:
+    number = math.nan if value is None else float(value)
+    return number if math.isfinite(number) else None
 
 
 def _adoption_settings(manifest: RunManifest) -> SyncSpec:

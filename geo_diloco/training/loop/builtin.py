@@ -21,6 +21,7 @@ from torch.amp import GradScaler
 from geo_diloco.errors import ConfigError, ModelError, ResourceError
 from geo_diloco.manifest import InnerSpec
 from geo_diloco.training.chat.batch import Batch, MaskedBatch, at_full_length, loss_weight, split_batch
+from geo_diloco.training.checkpoint.contents import is_dtensor
 from geo_diloco.training.devices import accelerator_type
 from geo_diloco.training.distributed.learner import DistributedLearner
 from geo_diloco.training.evaluation.measuring import PassSettings
@@ -39,6 +40,8 @@ from geo_diloco.training.models.streaming import BaseStreamer, is_streamed
 from geo_diloco.training.state.muon import MuonWithAdamW, hidden_matrices, make_muon
 
 if TYPE_CHECKING:
+    from torch.distributed.tensor import DTensor
+
     from geo_diloco.training.distributed.parallel import ParallelPasses
     from geo_diloco.training.distributed.state import DistributedState
 
@@ -155,8 +158,10 @@ def _train(peer: TrainingPeer, on_start: Callable[[], None]) -> TrainingSummary:
     def train_on(batch: Batch) -> Tensor | None:
         """Repeat the batch until its step is not skipped. Return its loss, or None if training should end."""
         clip = peer.manifest.inner.gradient_clip
+        wants_norm = clip > 0 or learner._reads_accelerator  # without clipping, the norm is extra work
+        on_norm = learner._note_gradient_norm if wants_norm else None
         while (loss := passes.run(batch)) is not None:
-            if optimizer_step(model, optimizer, gradient_clip=clip, scaler=precision.scaler):
+            if optimizer_step(model, optimizer, gradient_clip=clip, scaler=precision.scaler, on_norm=on_norm):
                 return loss
             overflows_forward = not _is_parallel(peer) and not loss.isfinite()  # ranks have different losses
             if overflows_forward or precision.overflows_unscaled:
@@ -399,14 +404,26 @@ def inner_step(model: nn.Module, optimizer: torch.optim.Optimizer, loss: Tensor,
 
 
 def optimizer_step(
-    model: nn.Module, optimizer: torch.optim.Optimizer, *, gradient_clip: float, scaler: GradScaler | None = None
+    model: nn.Module,
+    optimizer: torch.optim.Optimizer,
+    *,
+    gradient_clip: float,
+    scaler: GradScaler | None = None,
+    on_norm: Callable[[Tensor], None] | None = None,
 ) -> bool:
-    """The part of `inner_step` after the backward pass. Returns False if a `scaler` skipped it after an overflow."""
+    """The part of `inner_step` after the backward pass. Returns False if a `scaler` skipped it after an overflow.
+
+    `on_norm` gets the gradient's norm before clipping. Under FSDP, pass it on all ranks or on none.
+    """
     scale = 1.0 if scaler is None else scaler.get_scale()
     if scaler is not None:
         scaler.unscale_(optimizer)
-    if gradient_clip > 0:
-        torch.nn.utils.clip_grad_norm_(model.parameters(), gradient_clip)
+    if gradient_clip > 0 or on_norm is not None:
+        norm = _gradient_norm(model)
+        if gradient_clip > 0:
+            torch.nn.utils.clip_grads_with_norm_(model.parameters(), gradient_clip, norm)
+        if on_norm is not None:
+            on_norm(norm)
     if scaler is None:
         optimizer.step()
     else:
@@ -414,6 +431,12 @@ def optimizer_step(
         scaler.update()
     optimizer.zero_grad(set_to_none=True)
     return scaler is None or scaler.get_scale() >= scale
+
+
+def _gradient_norm(model: nn.Module) -> Tensor:
+    """Return the same norm on every rank. For a sharded model, `clip_grad_norm_` may return one rank's part of it."""
+    norm = torch.nn.utils.get_total_norm([each.grad for each in model.parameters() if each.grad is not None])
+    return cast("DTensor", norm).full_tensor() if is_dtensor(norm) else norm
 
 
 def make_optimizer(model: nn.Module, inner: InnerSpec) -> torch.optim.Optimizer:

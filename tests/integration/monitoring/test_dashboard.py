@@ -147,6 +147,7 @@ def large_status() -> RunStatus:
     ]
     learners[-1] |= {"host": MARKUP + "\u202e" + "x" * 200, "loss": math.nan}
     rounds = {"participants": 950, "quorum_wait_ms": 9000, "grace_ms": 4000}
+    rows = [(n * 39 * 10**8, 2 + 7 / (n + 1) ** 0.5, 2000.0, 3e-4, None) for n in range(128)]
     return RunStatus.model_validate(
         {
             "run": "ab" * 32,
@@ -164,6 +165,9 @@ def large_status() -> RunStatus:
             "timeline": [rounds | {"fragment": n % 8, "age_s": 6.0 * (64 - n)} for n in range(64)],
             "waiting": [{"reason": MARKUP}],
             "training": [(n * 977 * 10**6, 2 + 7 / (n + 1) ** 0.5, 3e-4 * (1 - n / 1024)) for n in range(512)],
+            "sites": [{"name": f"{MARKUP}{site}", "rows": rows} for site in range(12)],
+            "changes": [{"tokens": n * 10**9, "kind": "amendment", "settings": MARKUP} for n in range(127)]
+            + [{"tokens": 3 * 10**11, "kind": "rollback"}],
             "metrics": {MARKUP: 0.5},
             "prompts": [MARKUP],
             "answers": [{"commits": n, "texts": [f"{MARKUP}\n{n}"]} for n in (0, 7)],
@@ -212,6 +216,11 @@ def test_a_large_run_and_stale_data() -> None:
         expect(page.locator("#electors li")).to_contain_text(["merges fragments 0, 2", "merges fragments 1, 3"])
         for chart in ("training", "schedule"):
             expect(page.locator(f"#{chart} .js-line")).to_be_visible()
+        expect(page.locator("#sites li").first).to_have_text(f"{MARKUP}0")
+        expect(page.locator("#site-loss .js-line")).to_have_count(12)
+        expect(page.locator("#site-norm-note")).to_contain_text("no learner reports it")
+        expect(page.locator("#changes li").first).to_contain_text("rolled back at 300B tokens")
+        expect(page.locator("#loss .annotation-text").last).to_have_text("128")
         assert page.locator("b, img[src=x]").count() == 0
         check_layout(page, "large")
         assert page.locator("*").count() < 2000

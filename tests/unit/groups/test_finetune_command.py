@@ -4,6 +4,7 @@ import io
 import shlex
 import sys
 from contextlib import contextmanager
+from dataclasses import replace
 from itertools import pairwise
 from pathlib import Path
 from types import SimpleNamespace
@@ -21,7 +22,7 @@ from geo_diloco.groups.runs.pending import PendingRun
 from geo_diloco.groups.runs.progress import Countdown, MachineProgress, RunProgress, training_progress
 from geo_diloco.runtime.wire.group import GroupInvite
 from geo_diloco.runtime.wire.invite import Invite
-from geo_diloco.runtime.wire.status import LearnerInfo, RunStatus, ScheduleInfo
+from geo_diloco.runtime.wire.status import ChangeInfo, LearnerInfo, RunStatus, ScheduleInfo
 from geo_diloco.tools.planning.data_keys import EXAMPLE_CHATS, source_path
 from geo_diloco.tools.planning.plan import plan_run
 from geo_diloco.tools.planning.request import RunRequest
@@ -191,6 +192,25 @@ def test_a_log_gets_the_same_progress_once(monkeypatch, capsys):
     for share, left_s in ((0.1, 50), (0.1, 70), (0.08, 70), (0.2, 40)):
         view.show(RunProgress(phase="training", share=share, left_s=left_s))
     assert capsys.readouterr().err.splitlines() == ["training, 10%, 50 s left", "training, 20%, 40 s left"]
+
+
+def test_a_run_without_an_end_gets_timed_lines_with_its_tokens_and_new_changes(monkeypatch, capsys):
+    monkeypatch.setattr("geo_diloco.cli.run_view.LINE_EVERY_S", 0)
+    monkeypatch.setattr("time.strftime", lambda _: "NOW")
+    learners = [LearnerInfo(connected=True, tokens_per_s=4500.0, loss=1.5)]
+    learners.append(LearnerInfo(connected=True, doing="silent", tokens_per_s=9.0, loss=9.0))
+    earlier = ChangeInfo(seq=3, kind="amendment", settings="quorum=1")
+    later = [ChangeInfo(seq=8, tokens=10**9, kind="rollback"), ChangeInfo(seq=9, tokens=10**9, settings="eta=0.5")]
+    view = RunView(counts_tokens=True)
+    for tokens, changes in ((10**9, [earlier]), (2 * 10**9, [earlier, *later]), (2 * 10**9, [earlier, *later])):
+        status = RunStatus(learners=learners, tokens_total=tokens, schedule=ScheduleInfo(), changes=changes)
+        view.show(replace(training_progress(status, []), problem=None))
+    assert capsys.readouterr().err.splitlines() == [
+        "NOW training, loss 1.500, 1B tokens, 4,500 tokens/s",
+        "NOW the model was rolled back at 1B tokens",
+        "NOW amended at 1B tokens: eta=0.5",
+        "NOW training, loss 1.500, 2B tokens, 4,500 tokens/s",
+    ]
 
 
 def test_lines_break_between_words_and_never_in_a_command():

@@ -23,6 +23,11 @@ def learner(doing="training", **fields):
     return {"learners": [{"peer": B, "connected": doing != "away", "doing": doing, "step_time_ms": 100.0} | fields]}
 
 
+def beside(doing, others=1, **fields):
+    working = [learner(peer=f"{number:064x}")["learners"][0] for number in range(others)]
+    return {"learners": working + learner(doing, host="north (cpu)", step=9, **fields)["learners"]}
+
+
 def waited(seconds, reason="quorum: 0 of 1 fresh, 1 live"):
     return {
         "activity": {"idle_s": seconds, "commit_age_s": seconds},
@@ -85,6 +90,19 @@ def status(changes):
         ({"term": 2, "learners": []} | waited(90), "stalled no_learners"),
         (learner("paused"), "stalled learners_paused"),
         (learner("silent") | waited(90), "stalled learners_silent"),
+        (beside("silent", idle_s=10.0), "healthy"),
+        (beside("silent", idle_s=40.0), "degraded learners_silent"),
+        (beside("silent"), "degraded learners_silent"),
+        (beside("silent", others=40, idle_s=40.0), "healthy"),
+        (beside("away", idle_s=40.0), "degraded learners_silent"),
+        (beside("away", idle_s=40.0, has_left=True), "healthy"),
+        (beside("away", idle_s=100_000.0), "healthy"),
+        (beside("paused", idle_s=900.0), "healthy"),
+        (beside("starting", idle_s=90.0), "healthy"),
+        (beside("starting", idle_s=900.0), "degraded learners_silent"),
+        (losses(26.6, 3.68, 3.79) | {"rollback": 1}, "healthy"),
+        (losses(26.6, 3.68, 4.2) | {"rollback": 1}, "degraded loss_rising"),
+        (losses(3.68, 3.68, 3.68, 3.68, 3.79, 3.79), "degraded loss_rising"),
         (learner("excluded"), "stalled work_rejected"),
         (waited(90) | {"standings": [{"peer": B, "state": "suspect"}]}, "stalled work_rejected"),
         ({"schedule": {"quorum": 2}}, "stalled below_quorum"),
@@ -133,6 +151,23 @@ def status(changes):
 def test_verdict(changes, expected):
     health = assess(status(changes))
     assert [health.state, *(each.code for each in health.problems)] == expected.split()
+
+
+def test_problems_call_sites_by_their_names():
+    assert assess(status(beside("silent", idle_s=390.0))).summary == "Learner north has reported no step for 6 min."
+    names = {"peer": A, "names": {A: "owner", B: "north", C: "south"}}
+    cut_off = assess(status(names | {"election": election(electors=ALONE)}))
+    assert cut_off.summary == "Peer owner reaches none of the other electors: 2 of 3 missing (north, south)."
+    assert cut_off.failover.text.endswith("restart north, south, or add a standby.")
+    assert f"north ({B[:8]})" in "\n".join(line for line in status_lines(status(names)) if "electors: " in line)
+
+
+@pytest.mark.parametrize(
+    ("rule", "state"),
+    [({}, "no end is set"), ({"stop_tokens": 2000}, "50% done"), ({"stop_tokens": 10**6}, "0.10% done")],
+)
+def test_the_title_has_the_share_of_the_limit(rule, state):
+    assert status_lines(status({"schedule": rule, "progress": 0.33}))[0].endswith(state)
 
 
 def test_a_slow_relays_remedy_has_the_interval_that_would_fit():

@@ -28,6 +28,20 @@ def test_names_stay_text(name):
     assert sample.labels["name"] == NAMES[name]
 
 
+def test_a_silent_learner_is_not_counted_and_has_no_old_values():
+    values = {"loss": 2.0, "tokens_per_s": 5.0, "learning_rate": 0.1, "gradient_norm": 0.5}
+    text = exposition(values | {"host": "south"}, values | {"host": "north", "doing": "silent", "idle_s": 390.0})
+
+    def by_name(metric):
+        return {each.labels["name"]: each.value for each in samples(text, f"learner_{metric}")}
+
+    assert samples(text, "learners")[0].value == 1
+    assert by_name("silent_seconds") == {"south": 0, "north": 390}
+    assert by_name("tokens_per_second") == {"south": 5, "north": 0}
+    for metric in ("loss", "learning_rate", "gradient_norm"):
+        assert by_name(metric) == {"south": values[metric]}
+
+
 def test_only_the_largest_contributors_get_series():
     text = exposition(*({"tokens_merged": index} for index in range(1000)))
     assert samples(text, "learners")[0].value == 1000

@@ -6,7 +6,7 @@ import pytest
 
 from geo_diloco.errors import ConfigError
 from geo_diloco.monitoring.tensorboard import TensorBoardLog
-from geo_diloco.runtime.wire.status import LearnerInfo, RunStatus
+from geo_diloco.runtime.wire.status import LearnerInfo, RunStatus, SiteCurve
 from tests.support.tensorboard_logs import read
 
 
@@ -41,6 +41,19 @@ def test_each_run_and_lineage_has_a_folder_inside_the_logdir(tmp_path):
         log.write(each)
     assert {each.name for each in tmp_path.iterdir()} == {"abc", "abc-lineage1", "___x"}
     assert read(tmp_path / "abc-lineage1", "run/commits") == [(100, 1)]
+
+
+def test_each_site_has_its_own_curves(tmp_path):
+    rows = [(100, 4.0, 8.0, 0.5, None), (200, 3.0, 9.0, 0.25, 1.5)]
+    for count in (1, 2, 2):
+        sites = [SiteCurve(name=name, rows=rows[:count]) for name in ("north", "../south (12ab34cd)")]
+        TensorBoardLog(tmp_path).write(status(count, sites=sites))
+    for name in ("site-north", "site-south-12ab34cd"):
+        folder = tmp_path / "abc" / name
+        assert read(folder, "site/loss") == [(100, 4), (200, 3)]
+        assert read(folder, "site/tokens_per_second") == [(100, 8), (200, 9)]
+        assert read(folder, "site/learning_rate") == [(100, 0.5), (200, 0.25)]
+        assert read(folder, "site/gradient_norm") == [(200, 1.5)]
 
 
 def test_a_bad_folder_and_a_missing_extra_are_explained(tmp_path, monkeypatch):

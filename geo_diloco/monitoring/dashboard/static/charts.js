@@ -1,17 +1,24 @@
 // Draw the charts. Plotly interprets markup in labels, so it is given numbers but never a string from a peer.
 
-import { byId, compact, decimal, fill, integer, significant, unitOf } from "./text.js";
+import { byId, compact, decimal, element, fill, integer, sentence, significant, unitOf } from "./text.js";
 
 const CONFIG = { displayModeBar: false, showSendToCloud: false, showTips: false, responsive: true };
 const ROUNDS_SHOWN = 32;
+const MARKS_SHOWN = 32;
+const SITE_COLORS = [
+  "#3b82f6", "#f97316", "#16a34a", "#a855f7", "#06b6d4", "#ec4899",
+  "#a16207", "#84cc16", "#64748b", "#14b8a6", "#eab308", "#6366f1",
+];
 const drawn = new Map();
 const color = (name) => getComputedStyle(document.documentElement).getPropertyValue(`--${name}`).trim();
 
 export function showCharts(status, isStale, isStalled) {
   const origin = status.finished || isStale ? "before the last status" : "ago";
-  if (status.is_script_run && status.reported) showSelected(status.reported);
+  if (status.is_script_run && status.reported) showSelected(status.reported, status);
   else showLoss(status);
   showTraining(status, unitOf(status));
+  showChanges(status);
+  showSites(status, unitOf(status));
   showThroughput(status, origin, isStale, isStalled);
   showRounds(status, origin);
 }
@@ -50,13 +57,62 @@ const line = (points, label) => ({
   hovertemplate: `${label}<extra></extra>`,
 });
 
+const numbered = (changes = []) => changes.map((change, index) => ({ ...change, number: index + 1 }));
+
+// A line for each rollback and amendment from `start` on, with its number in the list of changes.
+function marks({ changes }, start = 0) {
+  const shown = numbered(changes).filter(({ tokens }) => tokens >= start).slice(-MARKS_SHOWN);
+  const toneOf = (kind) => color(kind === "rollback" ? "bad" : "muted");
+  return {
+    shapes: shown.map(({ tokens, kind }) => ({
+      type: "line", x0: tokens, x1: tokens, yref: "paper", y0: 0, y1: 1,
+      line: { color: toneOf(kind), width: 1, dash: kind === "rollback" ? "solid" : "dot" },
+    })),
+    annotations: shown.map(({ tokens, kind, number }) => ({
+      x: tokens, yref: "paper", y: 1, yshift: 7, yanchor: "middle", showarrow: false,
+      text: `${number}`, font: { color: toneOf(kind), size: 10 },
+    })),
+  };
+}
+
+function showChanges({ changes }) {
+  const item = ({ kind, number, text }) =>
+    element("li", {}, element("strong", { "data-tone": kind === "rollback" ? "bad" : "" }, `${number}`), sentence(text));
+  fill("changes", ...numbered(changes).reverse().map(item));
+  byId("changes-card").hidden = !changes?.length;
+}
+
+function showSites(status, unit) {
+  const sites = status.sites.slice(0, SITE_COLORS.length).sort((a, b) => a.name.localeCompare(b.name));
+  byId("sites-card").hidden = !sites.length;
+  fill("sites", ...sites.map(({ name }) => element("li", {}, element("bdi", {}, name))));
+  [...byId("sites").children].forEach((item, index) => item.style.setProperty("--site", SITE_COLORS[index]));
+  const charts = [
+    ["loss", "Training loss", {}],
+    ["speed", `${unit} per second`, { rangemode: "tozero" }],
+    ["rate", "Learning rate", { rangemode: "tozero", exponentformat: "e" }],
+    ["norm", "Gradient norm, before clipping", { rangemode: "tozero" }],
+  ];
+  charts.forEach(([id, name, yaxis], index) => {
+    const column = index + 1;
+    const traces = sites.map(({ rows }, site) => ({
+      ...line(rows.map((row) => [row[0], row[column]]), "%{y:.4~g}"),
+      line: { color: SITE_COLORS[site], width: 1.5 },
+    }));
+    const isKnown = traces.some(({ y }) => y.some((value) => value !== null));
+    const layout = { xaxis: { ...title(unit), rangemode: "nonnegative" }, yaxis, ...marks(status) };
+    plot(`site-${id}`, isKnown ? name : `${name}: no learner reports it.`, isKnown && traces, layout);
+  });
+}
+
 function timeAxis(seconds, origin) {
   const units = [[86400, "Days"], [3600, "Hours"], [60, "Minutes"]];
   const [unit, name] = units.find(([size]) => seconds > 3 * size) ?? [1, "Seconds"];
   return [unit, { ...title(`${name} ${origin}`), autorange: "reversed", rangemode: "tozero", hoverformat: ".1f" }];
 }
 
-function showLoss({ curve, heldout, rollback, learners, tokens_total: total, is_language_model: isText }) {
+function showLoss(status) {
+  const { curve, heldout, rollback, learners, tokens_total: total, is_language_model: isText } = status;
   // Peers of earlier releases report the loss by chain entry only.
   const points = curve.length ? curve.map((row) => row.slice(2)) : heldout;
   const bySite = learners.some((each) => each.heldout != null);
@@ -70,10 +126,11 @@ function showLoss({ curve, heldout, rollback, learners, tokens_total: total, is_
   const age = (curve.at(-1) ?? heldout.at(-1))[0] < rollback ? ", measured before the rollback" : lag;
   plot("loss", `${isText ? "Nats per token" : "Loss"}: first ${first}, latest ${last}${age}.`, [line(shown, "%{y:.4f}")], {
     xaxis: { ...title(curve.length ? "Tokens" : "Chain entry"), rangemode: "nonnegative" },
+    ...(curve.length ? marks(status, start) : {}),
   });
 }
 
-function showSelected({ selected, maximize, curve }) {
+function showSelected({ selected, maximize, curve }, status) {
   fill("loss-title", selected || "Selected metric");
   if (!curve.length) return plot("loss", selected ? "No learner has reported it." : "The run has none.");
   const points = curve.map((row) => row.slice(2));
@@ -82,17 +139,23 @@ function showSelected({ selected, maximize, curve }) {
   const description = `Median of what the learners report: ${range}. ${maximize ? "Higher" : "Lower"} is better.`;
   plot("loss", description, [line(points.filter(([x]) => x >= start), "%{y:.4~g}")], {
     xaxis: { ...title("Samples"), rangemode: "nonnegative" },
+    ...marks(status, start),
   });
 }
 
-function showTraining({ training }, unit) {
-  const missing = "This peer has recorded none as the syncer.";
+function showTraining(status, unit) {
+  const { training } = status;
+  const missing = "None has been recorded.";
   const xaxis = { ...title(unit), rangemode: "nonnegative" };
   const [losses, rates] = [1, 2].map((column) => training.length && [line(training.map((row) => [row[0], row[column]]), "%{y:.4~g}")]);
-  plot("training", losses ? `Mean over the learners: latest ${decimal(training.at(-1)[1])}.` : missing, losses, { xaxis });
+  plot("training", losses ? `Mean over the learners: latest ${decimal(training.at(-1)[1])}.` : missing, losses, {
+    xaxis,
+    ...marks(status),
+  });
   plot("schedule", rates ? "The run's schedule, without each learner's warm-up." : missing, rates, {
     xaxis,
     yaxis: { rangemode: "tozero", exponentformat: "e" },
+    ...marks(status),
   });
 }
 

@@ -52,7 +52,7 @@ function stateOf(learner, standing, finished, isStale) {
   if (finished) return { state: "finished", tone: "", reason };
   if (learner.connected === undefined) return { state: isStale ? "unknown" : "left", tone: "", reason };
   if (!learner.connected) return { state: "disconnected", tone: "warn", reason };
-  return { state: learner.doing || "connected", tone: standing ? "warn" : "", reason };
+  return { state: learner.doing || "connected", tone: standing || learner.doing_code === "silent" ? "warn" : "", reason };
 }
 
 function compare(first, second) {

@@ -94,7 +94,7 @@ function showProgress(status, { state, learning, eta_s: eta, eta_text: etaText }
   fill("learning-rate", isLive && status.learning_rate ? status.learning_rate.toExponential(1) : NONE);
   fill("commits", integer(status.commits));
   fill("rate", isLive ? compact(state === "stalled" ? 0 : status.activity?.tokens_per_s) : NONE);
-  fill("connected", isLive ? integer(status.learners.filter((each) => each.connected).length) : NONE);
+  fill("connected", isLive ? integer(status.learners.filter((each) => each.connected && each.doing_code !== "silent").length) : NONE);
 }
 
 function showReported({ reported }) {
@@ -139,8 +139,9 @@ function fragmentsByServer(syncer, collectors, versions) {
   return new Map([[syncer.peer, own], ...collectors.map((each) => [each.peer, each.fragments])]);
 }
 
-function showElection({ served_by: syncer, election, finished, collectors, versions }, failover, isStale) {
-  const serving = syncer && `${shortId(syncer.peer)} at ${syncer.address} ${isStale ? "served" : "serves"} the run.`;
+function showElection({ served_by: syncer, election, finished, collectors, versions, names }, failover, isStale) {
+  const nameOf = (peer) => (Object.hasOwn(names, peer) ? names[peer] : shortId(peer));
+  const serving = syncer && `${nameOf(syncer.peer)} at ${syncer.address} ${isStale ? "served" : "serves"} the run.`;
   fill("syncer", finished ? "The run has ended." : serving || "No peer is serving.");
   const lacking = failover.is_expected ? ["Failover is not possible", "warn"] : ["No standby", ""];
   const verdict = failover.possible ? ["Failover is possible", "good"] : lacking;
@@ -157,10 +158,10 @@ function showElection({ served_by: syncer, election, finished, collectors, versi
   }
   const merges = isStale ? new Map() : fragmentsByServer(syncer, collectors, versions);
   const items = [...peers.values()].slice(0, PEERS_SHOWN).map(({ peer, host, address, roles, here }) => {
-    const heading = `${shortId(peer)} · ${roles.join(", ")}${here === false ? " · not connected" : ""}`;
+    const heading = `${nameOf(peer)} · ${roles.join(", ")}${here === false ? " · not connected" : ""}`;
     const fragments = merges.get(peer) ?? [];
     const merging = fragments.length && `merges fragment${fragments.length > 1 ? "s" : ""} ${fragments.join(", ")}`;
-    return element("li", {}, heading, note([address, host && `machine ${shortId(host)}`, merging].filter(Boolean).join(" · ")));
+    return element("li", {}, heading, note([shortId(peer), address, host && `machine ${shortId(host)}`, merging].filter(Boolean).join(" · ")));
   });
   if (peers.size > PEERS_SHOWN) items.push(element("li", {}, `and ${peers.size - PEERS_SHOWN} more`));
   fill("electors", ...items);

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -16,14 +17,27 @@ from geo_diloco.manifest import CodecSpec, FragmentId, PeerId, RunRules, SyncSpe
 from geo_diloco.node.services.progress import EVERY_S, FIRST_S, NAMED_MAX, ProgressLogger
 from geo_diloco.protocol.effects import TokensMerged
 from geo_diloco.protocol.reasons import Why
-from geo_diloco.protocol.status import Waiting
+from geo_diloco.protocol.status import LearnerStatus, Waiting
 
 ANN, BEN, SYNCER = (PeerId(letter * 64) for letter in "abc")
 MERGED = TokensMerged(FragmentId(0), Version(1), 100)
 
 
-def learner(peer: PeerId, *, connected: bool = True, rate: int | None = 900) -> Any:
-    return SimpleNamespace(peer=peer, host="box", connected=connected, tokens_per_s=rate)
+def learner(peer: PeerId, *, connected: bool = True, rate: int | None = 900) -> LearnerStatus:
+    return LearnerStatus(
+        peer=peer,
+        host=f"box-{peer[0]}",
+        connected=connected,
+        step=0,
+        tokens=0,
+        step_time_us=0,
+        loss=None,
+        upload_bytes_per_s=0,
+        share=None,
+        doing=Why.TRAINING() if connected else Why.AWAY(),
+        uplink="",
+        tokens_per_s=rate,
+    )
 
 
 class Peer:
@@ -48,6 +62,8 @@ class Peer:
             "training": None,
             "missing_work": None,
             "plan": None,
+            "deadline_ms": None,
+            "contributors": (),
             "uplink": "",
             "election": SimpleNamespace(candidacy="1 of the 2 electors needed are here", dialled=None),
         }
@@ -128,23 +144,36 @@ def test_rounds_abandoned_by_a_reform_are_not_counted(peer: Peer) -> None:
 def test_a_syncer_logs_joins_departures_and_the_first_commit(peer: Peer) -> None:
     peer.serves = True
     assert peer.poll() == [], "whoever started it was told that it is open"
-    assert peer.poll(5, learners=(learner(ANN),)) == ["learners: aaaaaaaa (box) joined; 1 learner now"]
+    assert peer.poll(5, learners=(learner(ANN),)) == ["learners: box-a joined; 1 learner now"]
     both = (learner(ANN), learner(BEN))
     assert peer.poll(1, learners=both, num_commits=1) == [
-        "learners: bbbbbbbb (box) joined; 2 learners now",
+        "learners: box-b joined; 2 learners now",
         "run: 1 commit: learners' work is being merged",
     ]
     gone = (learner(ANN, connected=False), learner(BEN))
-    assert peer.poll(1, learners=gone, num_commits=2) == ["learners: aaaaaaaa (box) left; 1 learner now"]
+    assert peer.poll(1, learners=gone, num_commits=2) == ["learners: box-a left; 1 learner now"]
     logged = "run: 25% of the run is done, 3 commits; 1 learner at 900 tokens/s; held-out loss 2.5000"
     assert peer.poll(FIRST_S, num_commits=3) == [logged]
+
+
+def test_a_syncer_names_a_silent_learner_once_and_does_not_count_it(peer: Peer) -> None:
+    peer.serves = True
+    peer.poll(learners=(learner(ANN), learner(BEN)), num_commits=3)
+    silent = replace(learner(BEN), doing=Why.SILENT(), idle_ms=40_000)
+    assert peer.poll(1, learners=(learner(ANN), silent)) == ["learners: box-b has reported no step for 40 s"]
+    (logged,) = peer.poll(FIRST_S, learners=(learner(ANN), replace(silent, idle_ms=50_000)))
+    assert "1 learner at 900 tokens/s, and 1 silent" in logged
+
+
+def test_a_run_without_an_end_counts_tokens(peer: Peer) -> None:
+    assert "; 4.1k tokens are merged, 0 commits" in peer.poll(FIRST_S, progress=0.0)[0]
 
 
 def test_learners_that_join_together_are_logged_in_one_line(peer: Peer) -> None:
     peer.serves = True
     many = tuple(learner(PeerId(f"{number:x}" * 64)) for number in range(NAMED_MAX + 5))
     (logged,) = peer.poll(1, learners=many)
-    assert logged.endswith(f", 5 more joined; {NAMED_MAX + 5} learners now") and logged.count("(box)") == NAMED_MAX
+    assert logged.endswith(f", 5 more joined; {NAMED_MAX + 5} learners now") and logged.count("box-") == NAMED_MAX
 
 
 def test_a_syncer_without_learners_or_commits_says_what_it_waits_for(peer: Peer) -> None:

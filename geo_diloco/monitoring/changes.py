@@ -1,0 +1,48 @@
+"""Describe the owner's rollbacks and amendments, whichever settings those change."""
+
+from __future__ import annotations
+
+from geo_diloco.common.observability import printable
+from geo_diloco.config.quantities import tokens_text
+from geo_diloco.protocol.chain.series import loss_curve
+from geo_diloco.protocol.status import PeerStatus
+from geo_diloco.runtime.wire.status import ChangeInfo, rule_infos
+
+VALUE_CHARACTERS_MAX = 80
+TEXT_CHARACTERS_MAX = 400
+
+
+def current_changes(status: PeerStatus, rollback: int) -> list[ChangeInfo]:
+    """Return the amendments that are in force, and the rollback that began at entry `rollback`, unless that is 0."""
+    settings: dict[int, list[str]] = {}
+    for name, rule in rule_infos(status.rules, status.amended).items():
+        if rule.amended_at is not None:
+            settings.setdefault(rule.amended_at, []).append(f"{name}={_shortened(value_text(rule.value))}")
+    changes = [_change(status, seq, "amendment", ", ".join(texts)) for seq, texts in settings.items()]
+    if rollback:
+        changes.append(_change(status, rollback, "rollback", ""))
+    return changes
+
+
+def _change(status: PeerStatus, seq: int, kind: str, settings: str) -> ChangeInfo:
+    rows = loss_curve([(seq, 0.0)], status.totals)
+    tokens = rows[0].tokens if rows else 0
+    return ChangeInfo(seq=seq, lineage=status.lineage, tokens=tokens, kind=kind, settings=settings)
+
+
+def _shortened(text: str) -> str:
+    return text if len(text) <= VALUE_CHARACTERS_MAX else f"{text[:VALUE_CHARACTERS_MAX]}..."
+
+
+def change_text(change: ChangeInfo, unit: str) -> str:
+    when = f"at {tokens_text(change.tokens)} {unit}"
+    if change.kind == "rollback":
+        return f"the model was rolled back {when}"
+    return printable(f"amended {when}: {change.settings[:TEXT_CHARACTERS_MAX]}")
+
+
+def value_text(value: object) -> str:
+    """Format a rule's value in the form that `amend --set` accepts."""
+    if isinstance(value, bool):
+        return "on" if value else "off"
+    return f"{value:g}" if isinstance(value, float) else str(value)
