@@ -171,12 +171,14 @@ class GroupMember:
         }
 
     def _state(self) -> tuple[MemberState, str]:
+        restart = "its learner has failed, and starts again" if self._attempts.failures else ""
         if self._learner is not None and self._learner.run and not self._why_skipped:
-            return self._learner.state, ""
+            state = self._learner.state
+            return state, restart if state == MemberState.LOADING else ""
         if why := self._why_resting():
             return MemberState.RESTING, why
         if self._attempts.failures and self._is_in_run and not self._why_skipped:
-            return MemberState.LOADING, ""
+            return MemberState.LOADING, restart
         return MemberState.SKIPPED if self._why_skipped else MemberState.IDLE, self._why_skipped
 
     # ---- news

@@ -19,6 +19,7 @@ from geo_diloco.groups.rights import INVITE_PREFIXES, invite_stem, revoke_lost_r
 from geo_diloco.groups.runs.progress import MachineProgress
 from geo_diloco.groups.site import GpuLearners
 from geo_diloco.manifest import RunManifest
+from geo_diloco.monitoring.problems import silent_learners
 from geo_diloco.node.folder.credentials import LEARNER_INVITE_NAME
 from geo_diloco.node.folder.rundir import RunDir, is_held
 from geo_diloco.protocol.access import AccessRole
@@ -248,7 +249,9 @@ class GroupCrew:
 
 
 def _with_rest(row: MachineProgress, own: list[LearnerInfo], status: RunStatus) -> MachineProgress:
-    """Show a machine whose learner the plan lets rest."""
+    """Show a machine whose learner the plan lets rest, or which says that it trains and reports no steps."""
+    if row.state == MemberState.TRAINING and any(each in own for each in silent_learners(status)):
+        return replace(row, state="silent", tokens_per_s=0.0)
     resting = status.plan.resting if status.plan else []
     if not any(each.connected and each.peer in resting for each in own):
         return row
