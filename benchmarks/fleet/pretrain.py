@@ -1,9 +1,10 @@
 """Pretrain with the README's commands and default flags, and score the export and the time. Needs root.
 
-    python -m benchmarks.fleet.pretrain 6:0.75 1:0.5 1:0.625
+    python -m benchmarks.fleet.pretrain 6:0.75 1:0.5 1:0.625 3:0.5:0.2
 
-An arm is a number of learners and the `--epochs`. A relay, the members and `start --group` are real processes, 20 ms
-apart. A device takes a fixed time for each token, and one machine is charged only that time.
+An arm is a number of learners and the `--epochs`. With a third number, the run has a constant rate and no end, and
+`finish --cooldown` takes that share of the same tokens. A relay, the members and `start --group` are real processes,
+20 ms apart. A device takes a fixed time for each token, and one machine is charged only that time.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ from __future__ import annotations
 import argparse
 import json
 import random
+import re
 import sysconfig
 import tempfile
 import time
@@ -27,6 +29,7 @@ from benchmarks.fleet.peer import PRELOADED, Device
 from benchmarks.fleet.run import DELAY_MS, FORKS, OWNER, RELAY, Arm, Peers, entries_of, gather_group
 from benchmarks.study.worth import MODELS, pieces_of, score
 from benchmarks.support.namespaces import Namespaces
+from geo_diloco.config import load_manifest
 from geo_diloco.node.folder.rundir import RunDir, read_manifest
 from geo_diloco.protocol.messages import Commit, PlanChange
 from geo_diloco.version import __version__
@@ -60,12 +63,22 @@ def run_to_end(peers: Peers, *words: object) -> None:
     peers.wait_until(lambda: process.exitcode == 0)
 
 
-def train(peers: Peers, learners: int, epochs: str, root: Path) -> dict[str, Any]:
+def merged_tokens(folder: RunDir) -> int:
+    counts = re.findall(rb'tokens_total\\":(\d+)', folder.chain.read_bytes())
+    return int(counts[-1]) if counts else 0
+
+
+def train(peers: Peers, learners: int, epochs: str, cooldown: float, root: Path) -> dict[str, Any]:
     home = peers.home
     gather_group(peers, Arm(learners + 1))  # the owner only serves
     job = "--model", root / "model", "--from-scratch", "--data", root / "train.jsonl", "--device", "cpu"
-    run_to_end(peers, "init", home / "run.toml", *job, "--epochs", epochs)
-    owner = peers.start(OWNER, "owner", "start", home / "run.toml", "--group", "lab", device=Device(home, "owner"))
+    manifest = home / "run.toml"
+    run_to_end(peers, "init", manifest, *job, "--epochs", epochs)
+    budget = load_manifest(manifest).stop.tokens
+    if cooldown:
+        manifest = home / "endless.toml"
+        run_to_end(peers, "init", manifest, *job, "--schedule", "constant")
+    owner = peers.start(OWNER, "owner", "start", manifest, "--group", "lab", device=Device(home, "owner"))
     peers.wait_until(lambda: len(list(home.glob("*.ready"))) == learners)
     folder = RunDir(next((home / "owner").glob("geo_diloco/runs/*/key.pem")).parent)
     seconds_per_token = STEP_S / read_manifest(folder).rules().tokens_per_step
@@ -74,6 +87,9 @@ def train(peers: Peers, learners: int, epochs: str, root: Path) -> dict[str, Any
     (home / "pace").write_text(str(0.0 if learners == 1 else seconds_per_token))
     (home / "pace").rename(home / "go")
     began_at = time.monotonic()
+    if cooldown:
+        peers.wait_until(lambda: merged_tokens(folder) >= (1 - cooldown) * budget)
+        run_to_end(peers, "finish", folder.root, "--cooldown", budget - merged_tokens(folder))
     peers.wait_until(lambda: rb"\"kind\":\"finished\"" in folder.chain.read_bytes())
     seconds = peers.trained() * seconds_per_token if learners == 1 else time.monotonic() - began_at
     peers.wait_until(lambda: owner.exitcode == 0)
@@ -88,15 +104,15 @@ def train(peers: Peers, learners: int, epochs: str, root: Path) -> dict[str, Any
 
 
 def measure(arm: str, seed: int, root: Path, unseen: list[str]) -> dict[str, Any]:
-    count, epochs = arm.split(":")
+    count, epochs, *cooldown = arm.split(":")
     learners = int(count)
-    home = root / f"{learners}-{epochs}"
+    home = root / arm.replace(":", "-")
     home.mkdir()
     with ExitStack() as stack:
         network = stack.enter_context(Namespaces(OWNER + learners + 1))
         peers = Peers(home, network, JOB, Arm(learners, seed=seed))
         stack.callback(peers.stop)
-        figures = train(peers, learners, epochs, root)
+        figures = train(peers, learners, epochs, float(cooldown[0]) if cooldown else 0.0, root)
     loss = score(AutoModelForCausalLM.from_pretrained(home / "export", dtype="float32"), unseen)
     return {"version": __version__, "arm": arm, "seed": seed, "loss": loss, **figures}
 

@@ -175,7 +175,7 @@ def test_other_settings_cannot_be_amended(setting: str) -> None:
         ("quorum=1.5", "a whole number is required"),
         ("commits=1e6", "--set commits=1e6: a whole number is required"),
         ("eta=much", "--set eta=much: a number is required"),
-        ("tokens=" + 5000 * "9", r"--set tokens=9{117}\.\.\.: a whole number is required"),
+        ("tokens=" + 5000 * "9", r"--set tokens=9{117}\.\.\.: a whole number, or a count"),
         ("minutes=\x1b[31m3", r"--set minutes=\?\[31m3: a number is required"),
         ("grace=maybe", "on or off is required"),
         ("codec_up=int8:x", "a codec, as sparse:16 or int8:64 is required"),
