@@ -95,7 +95,7 @@ def handover(
     ] = None,
     to: Annotated[
         str,
-        typer.Option(help="Peer id prefix of the standby, from `status`. [default: the best placed]"),
+        typer.Option(help="Name or id prefix of the standby, from `status`. [default: the best placed]"),
     ] = "",
 ) -> None:
     """Move the syncer role from this machine to a standby, for example before maintenance."""
