@@ -100,9 +100,8 @@ def test_the_sources_follow_amended_weights_through_a_failover_and_nothing_repea
         assert len(steps_in(peers.log("first"))[-1]["rows"]) == 7
 
     assert before["digits"] == 0 and before["lower"] / before.total() == pytest.approx(0.5, abs=0.06)
-    for rows in (first[-1000:], rows_in(site_output)[-1000:]):
-        after = Counter(map(source_of, rows))
-        assert after["lower"] == 0 and after["upper"] / after.total() == pytest.approx(0.75, abs=0.03)
+    after = Counter(map(source_of, first[reached:] + rows_in(site_output)))
+    assert after["lower"] == 0 and after["upper"] / after.total() == pytest.approx(0.75, abs=0.03)
     assert max(Counter(first + rows_in(site_output)).values()) == 1
     ranks = {(step["rank"], len(step["rows"]), round(7 * step["scale"] / 2, 6)) for step in steps_in(site_output)}
     assert ranks == {(0, 4, 4), (1, 3, 3)}

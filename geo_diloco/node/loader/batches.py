@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import random
 import threading
 import time
@@ -24,7 +25,7 @@ from geo_diloco.protocol.amendments import Amended, DataChanges, data_changes, n
 from geo_diloco.protocol.effects import ReadShares
 from geo_diloco.protocol.events import SharesRead
 from geo_diloco.protocol.messages import ShareCursor
-from geo_diloco.protocol.shares.table import END
+from geo_diloco.protocol.shares.table import END, HELD_MAX
 from geo_diloco.runtime.driver import Driver
 from geo_diloco.training.data.streaming import LEFT_OUT
 
@@ -59,7 +60,7 @@ class LeasedBatches:
         self._loop = asyncio.get_running_loop()
         self._amended: tuple[Amended, ...] = ()
         self._data_changes = DataChanges()
-        """What the source follows. Only the background thread uses these two."""
+        """What the source follows. Only the background thread sets these two."""
         self._changed = threading.Condition()
         """Guards everything below."""
         self._taken: dict[int, int] = {}
@@ -70,6 +71,11 @@ class LeasedBatches:
         self._unreported: dict[int, int] = {}
         self._capacity = PREFETCH_BATCHES * spec.batch_size
         self._needed_amendment = 0
+        self._spare = random.Random().randrange(spec.leased_shares)
+        """The share that was last read without a lease. Those after it are the next."""
+        self._epoch = 0
+        self._read_in_epoch: set[int] = set()
+        """The leased shares that this learner has begun in that epoch."""
         self._was_connected = False
         self._has_lost_link = False
         self._is_closed = False
@@ -162,13 +168,30 @@ class LeasedBatches:
         return min((ShareCursor(n, cursor) for n, cursor in self._queued.items() if cursor < END), default=None)
 
     def _announce_shares(self, *unleased: Position) -> None:
+        """Leases may cover less than the buffer, so it also takes the shares that would follow them in an outage."""
         if self._ahead is None:
             return
         num_shares = self._spec.leased_shares
         with self._changed:
             unread = sorted((n, cursor) for n, cursor in self._queued.items() if n != _UNLEASED and cursor < END)
             leased = [Position(n % num_shares, n // num_shares, cursor) for n, cursor in unread]
-            self._ahead.expect(leased or unleased)
+            epoch = self._spare_epoch()
+            spare = [Position(share, epoch, 0) for share in self._spare_shares()] if leased or unleased else []
+            self._ahead.expect([*(leased or unleased), *spare])
+
+    def _spare_epoch(self) -> int:
+        """Return the epoch of the shares that are read without a lease. All of it has the current weights."""
+        first_share = max((each.first_share for each in self._data_changes.reweightings), default=0)
+        return max(self._epoch, -(-first_share // self._spec.leased_shares))
+
+    def _spare_shares(self) -> list[int]:
+        """Return the next shares to read without a lease, except those that this learner fetches anyway, or has."""
+        num_shares = self._spec.leased_shares
+        with self._changed:
+            held = {number % num_shares for number in self._queued if number != _UNLEASED}
+            following = ((self._spare + n) % num_shares for n in range(1, num_shares + 1))
+            others = (each for each in following if each not in held and each not in self._read_in_epoch)
+            return list(itertools.islice(others, HELD_MAX))
 
     def _prefetch(self) -> None:
         try:
@@ -179,8 +202,7 @@ class LeasedBatches:
                 self._changed.notify_all()
 
     def _read_shares(self) -> None:
-        num_shares, epoch = self._spec.leased_shares, 0
-        spare = random.Random().randrange(num_shares)
+        num_shares = self._spec.leased_shares
         empty: set[int] = set()
         while len(empty) < num_shares:
             with self._changed:
@@ -189,12 +211,15 @@ class LeasedBatches:
                 return
             self._follow_amendments()
             if start.number == _UNLEASED:
-                if reweightings := self._data_changes.reweightings:
-                    epoch = max(epoch, -(-reweightings[-1].first_share // num_shares))
-                share = spare = (spare + 1) % num_shares
+                epoch = self._spare_epoch()
+                share = self._spare = (self._spare + 1) % num_shares
                 self._announce_shares(Position(share, epoch, start.cursor))
             else:
                 epoch, share = divmod(start.number, num_shares)
+                if epoch != self._epoch:
+                    self._epoch = epoch
+                    self._read_in_epoch = set()
+                self._read_in_epoch.add(share)
                 self._announce_shares()
             if self._read_share(start, share, epoch):
                 empty.clear()

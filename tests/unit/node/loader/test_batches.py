@@ -168,3 +168,16 @@ def test_a_wait_for_shares_can_be_interrupted(loader: Loader) -> None:
 
     with pytest.raises(SystemExit):
         loader.batches.next_batch(check)
+
+
+def test_the_shares_that_follow_the_leases_in_an_outage_are_read_ahead_too() -> None:
+    reads: list[int] = []
+    loader = Loader(source=ReadAhead(chunks(reads.append, count=80)))
+    try:
+        loader.grant({0: 0})
+        for _ in range(20):
+            loader.take()
+        wait_until(lambda: max(reads) >= 20, "a chunk of a share that is not leased")
+    finally:
+        loader.batches.close()
+        loader.thread.stop()
