@@ -155,6 +155,10 @@ def find_problems(status: RunStatus) -> Iterator[Problem]:
         found = [each for each in found if each.code not in _CONNECTION_CODES]
     elif texts := bottleneck_texts(status):
         yield problem("relay_slow", "degraded", *texts)
+    if relay and relay.down and not relay.problem:
+        down = printable(", ".join(relay.down)[:200])
+        cause = f"Peer {status.peer[:8]} can't be reached through {down}, but it can through {relay.address}."
+        yield problem("relay_down", "degraded", cause, "Start that relay again, or name another in its place.")
     yield from found
 
 

@@ -370,6 +370,7 @@ class RelayInfo(_StatusModel):
     problem: str = ""  # why the peer is not registered there now
     remedy: str = ""
     peers: list[str] = []  # those whose control connection to the reporting peer is relayed
+    down: list[str] = []  # the peer's other relays at which it is not registered now
     returned_s: float | None = None  # since the end of the last outage
     measured_s: float = 0.0  # 0 until the load is known
     bytes_per_s: int = 0  # of this run, in both directions together
