@@ -1,11 +1,16 @@
-"""Pretrain a model on three sites as a group, while the syncer's site fails in four ways. Needs root.
+"""Pretrain a model on three sites as a group, while the syncer's site or the relays fail. Needs root.
 
     python -m benchmarks.three_sites faults calm
+    python -m benchmarks.three_sites relays outage steady
 
 Each site is behind NAT, with round trips of 150 ms, 0.5% loss and 20 Mbit/s up, and meets the others at a relay. The
 first has the owner and a member. The others each have a trusted member, and the last of them is a torchrun job of two
 ranks. The model is that of `geo-diloco init` without flags. Each fault hits the site of the current syncer, and lasts
 until another site has made a merge durable.
+
+The arms of the second command have two relays, and a constant rate that a cooldown ends. A run with a budget would let
+a site train through only a 25th of it. `relays` kills and freezes each relay in turn, and then replaces one. `outage`
+kills both for five minutes, and `steady` has no fault.
 """
 
 from __future__ import annotations
@@ -15,6 +20,7 @@ import asyncio
 import json
 import os
 import re
+import signal
 import sys
 import tempfile
 import time
@@ -37,7 +43,8 @@ from geo_diloco.node.folder.rundir import RunDir, read_manifest
 from geo_diloco.protocol.messages import Commit
 from geo_diloco.runtime.net.client import fetch_status
 from geo_diloco.runtime.net.signing import signed_session
-from geo_diloco.runtime.storage.chain import read_entries
+from geo_diloco.runtime.storage.chain import read_entries, read_log, winning_chain
+from geo_diloco.tools.admin.finish import finish
 
 TOKENS = 1_500_000
 PACE_MS = 500
@@ -46,6 +53,13 @@ RELAY = 0
 SITES = {"a": 1, "b": 2, "c": 3}
 """The host of each."""
 LIMIT_S = 600.0
+RELAY_HOSTS = {"first": RELAY, "second": 4, "third": RELAY}
+RELAY_PORTS = {"first": 31331, "second": 31332, "third": 31333}
+ENDLESS_TOKENS = 4_000_000
+COOLDOWN_SHARE = 0.2
+OUTAGE_S = 300.0
+RECOVERY_S = 15.0
+"""The time for the servers to register again at a relay that is back, and for the sites to show any late pause."""
 
 
 class Group:
@@ -55,6 +69,21 @@ class Group:
         self._children = children
         self._trained: dict[str, int] = {}
         """The tokens of each learner, as it has last reported them."""
+        self.relays: dict[str, Child] = {}
+        self.addresses: dict[str, str] = {}
+
+    def start_relay(self, name: str) -> None:
+        host = RELAY_HOSTS[name]
+        words = "relay", self.network.address(host), "--port", RELAY_PORTS[name]
+        self.relays[name] = self.start(host, f"relay-{name}", *words)
+        self.addresses[name] = self.wait_text(self.relays[name], r"relay://\S+(?=\n)")
+
+    def create(self, *relays: str) -> str:
+        """Give the group these relays, and return its invite."""
+        flags = [word for name in relays for word in ("--relay", self.addresses[name])]
+        return self.wait_text(
+            self.start(SITES["a"], "owner-create", "group", "create", "lab", *flags), r"gd1-\S+(?=\n)"
+        )
 
     def start(self, host: int, name: str, *words: object, launcher: tuple[str, ...] = ()) -> Child:
         """Processes whose names begin alike share a state folder."""
@@ -109,6 +138,23 @@ class Group:
         entries = (entry for path in chains for entry in read_entries(path))
         return any(isinstance(each, Commit) and each.header.term > term for each in entries)
 
+    def learner_folder(self, site: str) -> Path:
+        return next(self.root.glob(f"{site}/geo_diloco/memberships/*/group-run-*"))
+
+    def steps(self) -> dict[str, int]:
+        sockets = {site: Path((self.learner_folder(site) / "lock").read_text()) for site in SITES}
+        return {site: send_request(path, "state").steps for site, path in sockets.items()}
+
+    def has_merged_everywhere(self, after_seq: int) -> bool:
+        """Return whether every site has a durable commit after this entry."""
+        chains = (read_entries(self.learner_folder(site) / "chain.jsonl") for site in SITES)
+        return all(any(isinstance(each, Commit) and each.header.seq > after_seq for each in chain) for chain in chains)
+
+    def chains_agree(self) -> bool:
+        folders = [*self.servers().values(), *map(self.learner_folder, SITES)]
+        chains = [{digest for digest, _ in winning_chain(read_log(each / "chain.jsonl"))} for each in folders]
+        return all(each <= max(chains, key=len) for each in chains)
+
     @property
     def trained(self) -> int:
         return sum(self._trained.values())
@@ -119,10 +165,10 @@ async def _own_status(folder: RunDir) -> dict[str, Any]:
         return await fetch_status(session, read_ports(folder).url)
 
 
-def gather(group: Group) -> None:
-    relay = group.wait_text(group.start(RELAY, "relay", "relay", group.network.address(RELAY)), r"relay://\S+(?=\n)")
-    creating = group.start(SITES["a"], "owner-create", "group", "create", "lab", "--relay", relay)
-    invite = group.wait_text(creating, r"gd1-\S+(?=\n)")
+def gather(group: Group, *relays: str) -> None:
+    for name in relays:
+        group.start_relay(name)
+    invite = group.create(*relays)
     ranks = "-m", "torch.distributed.run", "--nproc-per-node=2", "--master-addr=127.0.0.1"
     members = []
     for site, host in SITES.items():
@@ -163,7 +209,7 @@ def measure(root: Path, faults: tuple[str, ...]) -> dict[str, Any]:
     with ExitStack() as stack:
         network = stack.enter_context(Internet(DATA_CENTRE, *[Site(nat=True)] * len(SITES)))
         group = Group(root, network, stack.enter_context(Children(root)))
-        gather(group)
+        gather(group, "first")
         owner = group.start(SITES["a"], "owner", *words)
         resumed_s = {fault: bring_fault(group, fault, owner) for fault in faults}
         if owner.status is not None:  # it was the syncer that was killed
@@ -174,14 +220,104 @@ def measure(root: Path, faults: tuple[str, ...]) -> dict[str, Any]:
     return {"resumed_s": resumed_s, "merged_share": merged, "heldout_loss": round(status["heldout"][-1][1], 4)}
 
 
+class Pauses:
+    """Measures the longest time in which a site has taken no step."""
+
+    def __init__(self, group: Group) -> None:
+        self._group = group
+        self._steps = group.steps()
+        self._stepped_at = dict.fromkeys(SITES, time.monotonic())
+        self.longest_s = 0.0
+
+    def wait(self, condition: Callable[[], bool]) -> None:
+        self._group.wait(lambda: (self._look(), condition())[-1])
+
+    def sleep(self, seconds: float) -> None:
+        until = time.monotonic() + seconds
+        self.wait(lambda: time.monotonic() >= until)
+
+    def _look(self) -> None:
+        for site, steps in self._group.steps().items():
+            self.longest_s = max(self.longest_s, time.monotonic() - self._stepped_at[site])
+            if steps != self._steps[site]:
+                self._steps[site] = steps
+                self._stepped_at[site] = time.monotonic()
+
+
+def bring_relay_fault(group: Group, fault: str, *relays: str, lasts_s: float = 0.0) -> dict[str, float]:
+    """Kill or freeze relays. With `lasts_s`, merging is timed from their return, and otherwise from the fault."""
+    group.wait(group.healthy_syncer)
+    pauses = Pauses(group)
+    for name in relays:
+        group.relays[name].process.send_signal(signal.SIGSTOP if fault == "frozen" else signal.SIGKILL)
+    began_at = time.monotonic()
+    seq = max(each["seq"] for each in group.statuses().values())
+    if lasts_s:
+        pauses.sleep(lasts_s)
+        group.start_relay(relays[0])
+        began_at = time.monotonic()
+    pauses.wait(lambda: group.has_merged_everywhere(seq))
+    resumed_s = time.monotonic() - began_at
+    pauses.sleep(RECOVERY_S)
+    result = {"resumed_s": round(resumed_s, 1), "longest_pause_s": round(pauses.longest_s, 1)}
+    print(f"{' and '.join(relays)} {fault}: {result}", file=sys.stderr)
+    return result
+
+
+def fail_each_relay(group: Group) -> dict[str, Any]:
+    results = {}
+    for name in ("first", "second"):
+        results[f"{name} frozen"] = bring_relay_fault(group, "frozen", name)
+        group.relays[name].process.send_signal(signal.SIGCONT)
+        time.sleep(RECOVERY_S)
+    results["first killed"] = bring_relay_fault(group, "killed", "first")
+    group.start_relay("third")
+    group.create("second", "third")
+    time.sleep(RECOVERY_S)
+    results["first replaced, second killed"] = bring_relay_fault(group, "killed", "second")
+    return results
+
+
+def measure_relays(root: Path, arm: str, tokens: int) -> dict[str, Any]:
+    root.mkdir(parents=True)
+    text = re.sub(r"(?m)^minutes = .*", "minutes = 0", manifest_template())
+    (root / "pretrain.toml").write_text(re.sub(r"(?m)^schedule = .*", 'schedule = "constant"', text))
+    with ExitStack() as stack:
+        network = stack.enter_context(Internet(DATA_CENTRE, *[Site(nat=True)] * len(SITES), DATA_CENTRE))
+        group = Group(root, network, stack.enter_context(Children(root)))
+        gather(group, "first", "second")
+        owner = group.start(SITES["a"], "owner", "start", root / "pretrain.toml", "--group", "lab")
+        group.wait(group.healthy_syncer)
+        faults = fail_each_relay(group) if arm == "relays" else {}
+        if arm == "outage":
+            faults["both killed"] = bring_relay_fault(group, "killed", "second", "first", lasts_s=OUTAGE_S)
+        merged = 0
+        while merged < (1 - COOLDOWN_SHARE) * tokens:
+            time.sleep(1)
+            merged = max((each.get("tokens_total", 0) for each in group.statuses().values()), default=0)
+        agree = group.chains_agree()
+        folder = group.servers()["a"]
+        with network.inside(SITES["a"]):
+            finish(str(folder), cooldown=max(tokens - merged, round(COOLDOWN_SHARE * tokens / 2)))
+        group.wait(lambda: owner.status is not None)
+        status = folder_status(folder)
+    loss = round(status["heldout"][-1][1], 4)
+    return {"faults": faults, "chains_agree": agree, "tokens": status["tokens_total"], "heldout_loss": loss}
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("arms", choices=("faults", "calm"), nargs="+")
+    parser.add_argument("arms", choices=("faults", "calm", "relays", "outage", "steady"), nargs="+")
+    parser.add_argument("--tokens", type=int, default=ENDLESS_TOKENS, help="of the arms with two relays")
     parser.add_argument("--keep", type=Path, help="keep the runs in this folder")
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as scratch:
         for arm in options.arms:
-            result = measure((options.keep or Path(scratch)).absolute() / arm, FAULTS if arm == "faults" else ())
+            root = (options.keep or Path(scratch)).absolute() / arm
+            if arm in ("faults", "calm"):
+                result = measure(root, FAULTS if arm == "faults" else ())
+            else:
+                result = measure_relays(root, arm, options.tokens)
             print(json.dumps({"arm": arm, **result}), flush=True)
 
 

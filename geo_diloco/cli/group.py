@@ -56,9 +56,10 @@ def _may_lose(losses: Sequence[str], action: str, *, yes: bool) -> bool:
 
 @app.command()
 def create(
-    name: Annotated[str, typer.Argument(help="The group's name, for `finetune --group`.")],
+    name: Annotated[str, typer.Argument(help="The group's name, for `start --group` and `finetune --group`.")],
     relay: Annotated[
-        str | None, typer.Option(metavar="ADDRESS", help="Meet at the relay that `geo-diloco relay` printed.")
+        list[str] | None,
+        typer.Option(metavar="ADDRESS", help="Meet at the relay that `geo-diloco relay` printed. Repeatable."),
     ] = None,
     port_mapping: Annotated[
         bool, typer.Option("--port-mapping", help="Ask the router to forward --port and the next one (UPnP).")
@@ -73,7 +74,8 @@ def create(
 ) -> None:
     """Create a group, and print its invite.
 
-    For a group that exists, print the invite again. With flags, change how its members reach this machine.
+    For a group that exists, print the invite again. With flags, change how its members reach this machine. New
+    relays replace the old ones, also in a run that is going on.
     """
     from geo_diloco.config import load_peer_config
     from geo_diloco.groups.admin import create_group
@@ -82,7 +84,7 @@ def create(
     folder = GroupFolder(name)
     has_address = relay or announce or port_mapping or port != GROUP_PORT
     if has_address or not folder.exists:
-        config = load_peer_config({"relay": relay, "announce": announce, "port": port}, environment={})
+        config = load_peer_config({"relay": relay or None, "announce": announce, "port": port}, environment={})
         create_group(folder, config, port_mapping=port_mapping, warn=warn)
     invite = folder.invite().to_string()
     if as_json:
@@ -90,9 +92,9 @@ def create(
         return
     answer(
         f"On each machine that is to help, run this once and leave it running:\n\n  geo-diloco join {invite}\n\n"
-        "Whoever has that invite can read the data of your runs. Then, on this machine:\n\n"
-        f"  geo-diloco finetune MODEL DATA --group {name}\n\n"
-        f"For a manifest from `init`, run `geo-diloco start run.toml --group {name}` instead."
+        "Whoever has that invite can read the data of your runs. Then, on this machine, run one of these:\n\n"
+        f"  geo-diloco start run.toml --group {name}    # pretrain, or train any manifest from `init`\n"
+        f"  geo-diloco finetune MODEL DATA --group {name}"
     )
 
 

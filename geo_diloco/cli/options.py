@@ -97,7 +97,7 @@ def request_words(request: RunRequest, names: Sequence[str] = REQUEST_OPTIONS) -
 def _flag_type(name: str) -> Any:
     """Return the type that typer parses. Units and choices stay text, because `PeerConfig` checks them."""
     kind = SETTING_TYPES[name]
-    if get_origin(kind) is tuple:
+    if get_origin(kind) is tuple or SETTINGS[name].repeats:
         return list[str]
     is_plain = kind in (bool, int, float, Path | None) and SETTINGS[name].unit is None
     return kind if is_plain else str

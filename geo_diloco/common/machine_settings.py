@@ -50,6 +50,8 @@ class Setting(NamedTuple):
     metavar: str | None = None
     hidden: bool = False
     """Whether `--help` leaves the flag out, because only maintainers use it."""
+    repeats: bool = False
+    """Whether the flag of a text may be repeated. Commas then separate its values."""
 
 
 def _group(declare: Callable[Concatenate[str, _Arguments], Setting], heading: str) -> Callable[_Arguments, Any]:
@@ -202,9 +204,10 @@ class MachineSettings(_Model):
     )
     relay: str = _network(
         "",
-        "Accept connections through this relay, without an open port. `geo-diloco relay` prints it.",
+        "Accept connections through this relay, without an open port. `geo-diloco relay` prints it. Repeatable.",
         commands=("start", "doctor"),
         stored=True,
+        repeats=True,
         metavar="ADDRESS",
     )
     dht_host: str = _network(

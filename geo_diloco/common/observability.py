@@ -52,6 +52,8 @@ class EventLog:
         """
         self.explained_topics: Collection[str] = ()
         """Topics that a command explains better by itself at present. They are logged at debug level."""
+        self.holds_back: Callable[[str, str, Level], bool] = lambda topic, text, level: False
+        """A callback that may take over a message, given its topic, text and level. It is then only a debug line."""
         self.owner_folder = ""
         """In a founder's log, its quoted folder, which replaces the placeholder RUN_DIR in advice."""
         self.with_names: Callable[[str], str] = lambda text: text
@@ -97,13 +99,13 @@ class EventLog:
             self._warned.clear()
         self._last[topic] = text
         is_redundant = level in ("warning", "error") and cause is not None and self.is_redundant(topic, cause)
-        if is_redundant or topic in self.explained_topics:
+        shown = brief if brief and self._rank > _RANK["debug"] else text
+        if is_redundant or topic in self.explained_topics or self.holds_back(topic, shown, level):
             level = "debug"
         if _RANK[level] < self._rank and not ends_warning:
             return
         if _RANK[level] >= _RANK["warning"]:
             self._warned.add(topic.partition(" ")[0])
-        shown = brief if brief and self._rank > _RANK["debug"] else text
         if self.owner_folder:
             text = text.replace("RUN_DIR", self.owner_folder)
             shown = shown.replace("RUN_DIR", self.owner_folder)

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 RELAY_FORM = "relay://SECRET@HOST:PORT, as `geo-diloco relay` prints it"
+RELAYS_MAX = 4
+"""An invite has room for a server's address at this many relays."""
 SECRET = re.compile(r"[A-Za-z0-9_-]{16,128}")
 _ADDRESS = re.compile(
     rf"relay://(?P<secret>{SECRET.pattern})@"
@@ -36,3 +39,13 @@ class RelayAddress:
     def bootstrap_url(self) -> str:
         """The URL of the bootstrap that hosts the relay."""
         return f"http://{self.endpoint}"
+
+
+def parse_relays(text: str) -> tuple[RelayAddress, ...]:
+    """Parse addresses that commas separate. Raises ValueError, whose message does not quote the text."""
+    return tuple(dict.fromkeys(RelayAddress.parse(each) for each in text.split(","))) if text else ()
+
+
+def relays_text(relays: Iterable[RelayAddress]) -> str:
+    """Invert `parse_relays`."""
+    return ",".join(each.to_string() for each in relays)

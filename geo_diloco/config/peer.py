@@ -16,7 +16,7 @@ from platformdirs import user_state_path
 from pydantic import BeforeValidator, ConfigDict, Field, ValidationError, ValidationInfo, create_model, field_validator
 
 from geo_diloco.common.machine_settings import NO_HOST, SETTING_TYPES, SETTINGS, MachineSettings, Unit, flag_of
-from geo_diloco.common.relay_address import RELAY_FORM, RelayAddress
+from geo_diloco.common.relay_address import RELAY_FORM, RELAYS_MAX, parse_relays, relays_text
 from geo_diloco.config.hours import HOURS_FORM, Hours
 from geo_diloco.config.listen import LISTEN_FORM, split_listen
 from geo_diloco.config.quantities import AMOUNT_FORM, RATE_FORM, bytes_per_day, bytes_per_s, num_bytes, num_seconds
@@ -155,14 +155,20 @@ class PeerConfig(_Fields):
     @field_validator("relay", mode="before")
     @classmethod
     def _check_relay(cls, value: object, info: ValidationInfo) -> str:
-        if value in ("", NO_LIMIT):
+        text = ",".join(map(str, value)) if isinstance(value, list | tuple) else str(value)
+        if text in ("", NO_LIMIT):
             return ""
         if info.data.get("announce"):
             raise ConfigError("--relay and --announce both say how others reach this machine; give only one")
         try:
-            return RelayAddress.parse(str(value)).to_string()
+            relays = parse_relays(text)
         except ValueError as exc:  # it would be reported with the value, which holds a secret
             raise ConfigError(f"--relay: not a relay's address; {exc}, or {NO_LIMIT}") from exc
+        if len(relays) > RELAYS_MAX:
+            raise ConfigError(f"--relay: {len(relays)} relays do not fit an invite; give at most {RELAYS_MAX}")
+        if len({each.endpoint for each in relays}) < len(relays):
+            raise ConfigError("--relay: one relay is given with two secrets; give only the address that it prints now")
+        return relays_text(relays)
 
     @field_validator("dht_announce", mode="before")
     @classmethod

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from typing import Any
 
+from geo_diloco.common.observability import printable
 from geo_diloco.config import PeerConfig, split_announce
-from geo_diloco.errors import ConfigError, DirectoryError, GeoDilocoError
+from geo_diloco.errors import ConfigError, DirectoryError, GeoDilocoError, RemoteProtocolError
 from geo_diloco.groups.folder import (
     NEEDS_UPGRADE,
     GroupAddress,
@@ -19,13 +21,14 @@ from geo_diloco.groups.folder import (
     taking_turns,
     why_no_standby,
 )
-from geo_diloco.groups.host import GroupHost
+from geo_diloco.groups.host import POLL_S, ROLL_CALL_S, GroupHost
 from geo_diloco.groups.rights import revoke_lost_rights
 from geo_diloco.groups.stakes import founder_folders
 from geo_diloco.node.addresses.invites import lan_addresses
-from geo_diloco.node.addresses.settings import address_warning, relay_of
+from geo_diloco.node.addresses.settings import address_warning, relays_of
 from geo_diloco.node.folder.rundir import is_held
 from geo_diloco.node.startup.relay import check_relay
+from geo_diloco.runtime.discovery.contacts import Contacts, read_contacts, write_contacts
 from geo_diloco.runtime.net.port_mapping import UpnpRouter
 from geo_diloco.runtime.wire.group import GroupStage, MemberState
 from geo_diloco.runtime.wire.urls import host_port, route_of
@@ -40,18 +43,44 @@ def _give_up() -> None:
 
 
 def create_group(folder: GroupFolder, config: PeerConfig, *, port_mapping: bool, warn: Callable[[str], None]) -> None:
-    """Create a group, or change its address, after trying the relay or the router. Raises ConfigError."""
-    relay = relay_of(config)
-    if relay is None:
+    """Create a group, or change its address, after trying the relays or the router. Raises ConfigError."""
+    relays = relays_of(config)
+    if not relays:
         address = _direct_address(config, port_mapping=port_mapping, warn=warn)
     elif port_mapping:
         raise ConfigError("--relay and --port-mapping both say how members reach this machine; give only one")
     else:
-        asyncio.run(check_relay(config, must_answer=True))
-        contact = f"{relay.endpoint}/{route_of(folder.identity().peer_id)}"
-        address = GroupAddress(relay=config.relay, contacts=(contact,))
-    if folder.set_address(address):
+        asyncio.run(check_relay(config, must_answer=True, warn=warn))
+        route = route_of(folder.identity().peer_id)
+        address = GroupAddress(relay=config.relay, contacts=tuple(f"{each.endpoint}/{route}" for each in relays))
+    earlier = folder.set_address(address)
+    if earlier.relay and address.relay and earlier != address:
+        _spread_relays(folder, warn)
+    elif earlier.contacts[:1] != address.contacts[:1]:
         warn("the group's address has changed, so each member must join again, with the new invite")
+
+
+def _spread_relays(folder: GroupFolder, warn: Callable[[str], None]) -> None:
+    """Tell the members of new relays, and this machine's commands where the standbys are now."""
+    record = folder.read()
+    for run in record.awaited:
+        standbys = Contacts(tuple(record.standby_addresses(run)))
+        for each in founder_folders(run):
+            with suppress(OSError, RemoteProtocolError):  # the founder reports a damaged file
+                write_contacts(each.contacts, standbys.before(read_contacts(each.contacts)))
+    if not record.members:
+        return
+    _call_roll(folder, warn)
+    deadline = time.monotonic() + 2 * ROLL_CALL_S  # the command that serves the group must first notice the change
+    while not _has_told_all(folder.read()) and time.monotonic() < deadline:
+        time.sleep(POLL_S)
+    if uninformed := folder.read().uninformed():
+        names = printable(", ".join(each.name for each in uninformed.values()))
+        warn(f"these members know none of the new relays, and need the new invite if the old ones are gone: {names}")
+
+
+def _has_told_all(record: GroupRecord) -> bool:
+    return all(set(each.contacts).issuperset(record.address.contacts) for each in record.members.values())
 
 
 def _direct_address(config: PeerConfig, *, port_mapping: bool, warn: Callable[[str], None]) -> GroupAddress:

@@ -4,23 +4,29 @@ from __future__ import annotations
 
 import asyncio
 import secrets
+from collections.abc import Collection
 from contextlib import suppress
 from typing import Any
 
 from geo_diloco.common.proxies import ProxyError
 from geo_diloco.errors import InviteError, RefusedError, RemoteProtocolError, TransferError
 from geo_diloco.groups.membership import MemberFolder
-from geo_diloco.node.search import all_answers, try_peer
-from geo_diloco.runtime.net.client import Session, fetch_status, post_check_in
+from geo_diloco.node.search import all_answers, cancel_all, try_peer
+from geo_diloco.runtime.net.client import Session, fetch_status, known_relays, post_check_in
 from geo_diloco.runtime.net.relay import RelayDownError, RelayRefusedError
+from geo_diloco.runtime.net.relay_watch import probe_relay, silence_text
 from geo_diloco.runtime.net.signing import signed_session
 from geo_diloco.runtime.wire.authorization import Principal
 from geo_diloco.runtime.wire.group import Announcement, CheckIn, admission_proof
 from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.runtime.wire.status import RunStatus
-from geo_diloco.runtime.wire.urls import url_from_address
+from geo_diloco.runtime.wire.urls import is_relayed, one_per_server, split_relayed, url_from_address
 
 ANSWER_S = 8.0
+HEAD_START_S = 2.0
+"""How long the address that answered last is asked alone. One whose relay was down gets as long after the others."""
+
+_Request = asyncio.Task[Announcement | None]
 
 
 class GroupClient:
@@ -31,44 +37,77 @@ class GroupClient:
         invite = membership.invite
         self._identity = membership.identity()
         self._session = session
-        self._urls = [url_from_address(each, peer=invite.group) for each in invite.contacts]
+        self._membership = membership
         self._answering: str | None = None
-        self.obstacle = ""
-        """Why the owner could not be reached even if it were there. Its own absence is normal."""
+        self._obstacles: dict[str, str] = {}
+        """Why an address could not be used even if the owner were there. Its own absence is normal."""
         member = self._identity.peer_id
         proof = admission_proof(invite.secret, member)
         self._fields = description | {"group": invite.group, "member": member, "proof": proof}
 
+    @property
+    def obstacle(self) -> str:
+        """Why none of the owner's addresses can be used, or ""."""
+        contacts = self._membership.contacts
+        if not all(each in self._obstacles for each in contacts):
+            return ""
+        relays = [split_relayed(each)[0] for each in self._membership.told_contacts or contacts]
+        return self._obstacles[contacts[0]] or silence_text(relays)
+
     async def check_in(self, **report: Any) -> Announcement | None:
         """Return the owner's answer, or None if none of its addresses gives one. `report` has the other fields."""
-        message = CheckIn(**self._fields, **report, nonce=secrets.token_hex(16))
-        urls = [self._answering] if self._answering else self._urls
-        requests = [asyncio.create_task(self._ask(url, message)) for url in urls]
+        contacts = self._membership.contacts
+        message = CheckIn(**self._fields, **report, contacts=list(contacts), nonce=secrets.token_hex(16))
+        first = [self._answering] if self._answering in contacts else []
         self._answering = None
+        requests = {each: asyncio.create_task(self._ask(each, message)) for each in first}
         try:
-            for request in asyncio.as_completed(requests):
-                if answer := await request:
-                    return answer
+            if answer := await _first_answer(requests.values(), HEAD_START_S):
+                return answer
+            requests |= {each: asyncio.create_task(self._ask(each, message)) for each in contacts if each not in first}
+            doubtful = [request for address, request in requests.items() if address in self._obstacles]
+            likely = [each for each in requests.values() if each not in doubtful]
+            answer = await _first_answer(requests.values(), None, awaited=likely or doubtful)
+            return answer or await _first_answer(doubtful, HEAD_START_S)
         finally:
-            for each in requests:
-                each.cancel()
-            await asyncio.gather(*requests, return_exceptions=True)
-        return None
+            await cancel_all(requests.values())
 
-    async def _ask(self, url: str, message: CheckIn) -> Announcement | None:
+    async def _ask(self, address: str, message: CheckIn) -> Announcement | None:
+        url = url_from_address(address, peer=message.group)
         try:
             async with asyncio.timeout(ANSWER_S):
                 data = await post_check_in(self._session, url, message.signed(self._identity))
             answer = Announcement.answering(message, data)
         except (TransferError, RemoteProtocolError, TimeoutError) as error:
-            if isinstance(error.__cause__, RelayDownError | ProxyError):
-                self.obstacle = error.__cause__.problem
-            elif isinstance(error.__cause__, RelayRefusedError):
-                self.obstacle = ""
+            await self._note_failure(address, error)
             return None
-        self._answering = url
-        self.obstacle = ""
+        self._answering = self._answering or address
+        self._obstacles = {each: why for each, why in self._obstacles.items() if each != address}
         return answer
+
+    async def _note_failure(self, address: str, error: Exception) -> None:
+        """An obstacle without a text is a relay that does not answer."""
+        cause = error.__cause__
+        if isinstance(error, TimeoutError) and is_relayed(address):
+            cause = await probe_relay(split_relayed(address)[0])
+            self._obstacles.pop(address, None)
+        if isinstance(cause, RelayDownError | ProxyError):
+            self._obstacles[address] = cause.problem if isinstance(cause, ProxyError) else ""
+        elif isinstance(cause, RelayRefusedError):
+            self._obstacles.pop(address, None)
+
+
+async def _first_answer(
+    requests: Collection[_Request], limit_s: float | None, awaited: Collection[_Request] | None = None
+) -> Announcement | None:
+    """Return the first answer, or None once the time is up or the `awaited` requests, by default all, have failed."""
+    with suppress(TimeoutError):
+        async with asyncio.timeout(limit_s):
+            while not any(each.done() and each.result() for each in requests):
+                if all(each.done() for each in awaited or requests):
+                    break
+                await asyncio.wait([each for each in requests if not each.done()], return_when=asyncio.FIRST_COMPLETED)
+    return next((each.result() for each in requests if each.done() and each.result()), None)
 
 
 async def ask_standbys(announced: Announcement) -> list[RunStatus]:
@@ -79,6 +118,8 @@ async def ask_standbys(announced: Announcement) -> list[RunStatus]:
 
     with suppress(InviteError, RefusedError):
         async with signed_session(Principal.of_invite(Invite.parse(announced.invite))) as session:
-            found = await all_answers(announced.standbys, lambda address: try_peer(status_at(address), ANSWER_S))
+            known_relays(session).contacts = lambda: (*announced.contacts, *announced.standbys)
+            standbys = one_per_server(announced.standbys)
+            found = await all_answers(standbys, lambda address: try_peer(status_at(address), ANSWER_S))
             return [each for each in found.values() if each.run == announced.run]
     return []

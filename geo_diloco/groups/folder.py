@@ -14,11 +14,13 @@ from pydantic import BaseModel, TypeAdapter, ValidationError, model_validator
 
 from geo_diloco import system
 from geo_diloco.common.observability import printable
+from geo_diloco.common.relay_address import RELAYS_MAX, RelayAddress, parse_relays, relays_text
 from geo_diloco.config import state_root
 from geo_diloco.errors import ConfigError, RunDirError
 from geo_diloco.runtime.storage.disk import atomic_write
 from geo_diloco.runtime.wire.group import AWAITED_MAX, GROUP_NAME, GroupInvite, MemberState, StandbyState
 from geo_diloco.runtime.wire.identity import Identity
+from geo_diloco.runtime.wire.urls import at_relays, relay_endpoints
 
 ONLINE_S = 10.0
 """A member counts as offline this long after its last check-in."""
@@ -36,6 +38,7 @@ class GroupAddress(BaseModel):
     """Where members find the owner. Without a relay, runs are served at the port after the group's."""
 
     relay: str = ""
+    """As the setting of that name, which may have several."""
     host: str = ""
     port: int = 0
     port_mapping: bool = False
@@ -70,6 +73,8 @@ class MemberRecord(BaseModel):
     """Whether its release can neither vote, stand by nor follow another syncer."""
     copies: dict[str, RunCopy] = {}
     """By awaited run."""
+    contacts: tuple[str, ...] = ()
+    """The owner's addresses that it knows. For an older release, which does not say, those of its likely invite."""
 
     def holds_model(self, run: str) -> bool:
         return run in self.copies and self.copies[run].is_finished
@@ -104,6 +109,8 @@ class GroupRecord(BaseModel):
     format: int = 1
     secret: str
     address: GroupAddress
+    former_relays: str = ""
+    """The newest relays that were replaced. The owner looks there for the members that know no other."""
     members: dict[str, MemberRecord] = {}
     departed: dict[str, MemberRecord] = {}
     """The latest members that have left by themselves. They can return with the invite, so they can be removed."""
@@ -129,7 +136,24 @@ class GroupRecord(BaseModel):
 
     def standby_addresses(self, run: str) -> list[str]:
         addresses = [each.copies[run].address for each in self.holders(run).values()]
-        return list(filter(None, addresses))
+        return at_relays(filter(None, addresses), relay_endpoints(self.address.contacts))
+
+    def uninformed(self) -> dict[str, MemberRecord]:
+        """Return the members that know none of the owner's current addresses."""
+        current = set(self.address.contacts)
+        return {key: each for key, each in self.members.items() if each.contacts and current.isdisjoint(each.contacts)}
+
+    def retired_relays(self) -> tuple[RelayAddress, ...]:
+        """Return the former relays, for as long as a member may need one."""
+        return parse_relays(self.former_relays) if self.uninformed() else ()
+
+    def move(self, address: GroupAddress) -> None:
+        for member in self.members.values():
+            member.contacts = member.contacts or self.address.contacts
+        listed = relay_endpoints(address.contacts)
+        earlier = dict.fromkeys((*parse_relays(self.address.relay), *parse_relays(self.former_relays)))
+        self.former_relays = relays_text([each for each in earlier if each.endpoint not in listed][:RELAYS_MAX])
+        self.address = address
 
     def waiting_models(self) -> list[str]:
         """Return the runs whose finished model a trusted member holds."""
@@ -255,14 +279,15 @@ class GroupFolder:
         key = self.identity().peer_id
         return GroupInvite(group=key, name=self.name, secret=record.secret, contacts=record.address.contacts)
 
-    def set_address(self, address: GroupAddress) -> bool:
-        """Create the group if necessary. Return whether its members now need a new invite."""
+    def set_address(self, address: GroupAddress) -> GroupAddress:
+        """Create the group if necessary, and return the address that it had."""
         with self._locked():
             record = self.read() if self.exists else GroupRecord(secret=_new_secret(), address=address)
-            has_moved = record.address.contacts[:1] != address.contacts[:1]
-            record.address = address
+            earlier = record.address
+            if address != earlier:
+                record.move(address)
             self._write(record)
-        return has_moved
+        return earlier
 
     def read(self) -> GroupRecord:
         try:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import hmac
 import time
 from collections.abc import Callable, Iterator, Mapping
@@ -10,7 +11,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from geo_diloco.common.proxies import ConnectError
-from geo_diloco.common.relay_address import RelayAddress
+from geo_diloco.common.relay_address import parse_relays
 from geo_diloco.errors import ConfigError, RunDirError
 from geo_diloco.groups.folder import (
     MEMBERS_MAX,
@@ -24,9 +25,13 @@ from geo_diloco.groups.folder import (
 )
 from geo_diloco.groups.member import SEARCH_S
 from geo_diloco.node.api.thread import NodeThread
+from geo_diloco.node.search import cancel_all
 from geo_diloco.runtime.discovery.addresses import wildcard_socket
 from geo_diloco.runtime.net.port_mapping import UpnpRouter
+from geo_diloco.runtime.net.relay import RelayRefusedError
+from geo_diloco.runtime.net.relay_watch import silence_text
 from geo_diloco.runtime.server.group import port_error, serving_group
+from geo_diloco.runtime.server.registrations import Registrations
 from geo_diloco.runtime.server.relayed import setting_error
 from geo_diloco.runtime.server.responses import Refusal
 from geo_diloco.runtime.wire.group import STANDBYS_MAX, Announcement, CheckIn, GroupStage, MemberState, admission_proof
@@ -35,6 +40,8 @@ ROLL_CALL_S = SEARCH_S + 2.0
 """After this long, every member that is running has found the owner."""
 SAVE_S = 1.0
 POLL_S = 0.05
+FOLLOW_S = 1.0
+"""How often the group's record is read for new relays."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -62,13 +69,14 @@ class GroupHost:
         self._told: dict[str, GroupStage] = {}
         self._saved_at = 0.0
         self._opened_at = 0.0
-        self._relay_failure: ConnectError | None = None
+        self._registrations: Registrations | None = None
+        self.is_cut_off = False
+        """Whether the group has relays, and none of them works."""
 
     @contextmanager
     def serving(self) -> Iterator[None]:
-        """Raises ConfigError if the relay, the router or the port fails."""
+        """Raises ConfigError if all relays, the router or the port fail."""
         address = self._address
-        place = RelayAddress.parse(address.relay) if address.relay else address.port
         with ExitStack() as stack:
             if address.port_mapping:
                 stack.enter_context(_forwarding(self.folder.name, address, self._warn))
@@ -76,13 +84,33 @@ class GroupHost:
             stack.callback(thread.stop)
             server = AsyncExitStack()
             stack.callback(lambda: thread.wait(server.aclose()))
-            answering = serving_group(self.folder.identity(), self._answer, place, self._on_relay)
-            thread.wait(server.enter_async_context(answering))
-            if isinstance(place, RelayAddress) and self._relay_failure is not None:
-                raise setting_error(place, self._relay_failure)
+            thread.wait(self._open(server))
             self._opened_at = time.monotonic()
             stack.callback(self._save)
             yield
+
+    async def _open(self, server: AsyncExitStack) -> None:
+        place = parse_relays(self._address.relay) or self._address.port
+        retired = self.folder.read().retired_relays()
+        answering = serving_group(self.folder.identity(), self._answer, place, self._on_relay, retired)
+        registrations = self._registrations = await server.enter_async_context(answering)
+        if registrations is None:
+            return
+        if not registrations.working and registrations.failures:
+            raise setting_error(*next(iter(registrations.failures.items())))
+        following = asyncio.create_task(self._follow_record(registrations), name="the group's relays")
+        server.push_async_callback(cancel_all, [following])
+
+    async def _follow_record(self, registrations: Registrations) -> None:
+        """Use the relays that another command has given the group."""
+        while True:
+            await asyncio.sleep(FOLLOW_S)
+            with suppress(RunDirError):
+                address = self.folder.read().address
+                if address.relay and address != self._address:
+                    self._address = address
+                    registrations.use(parse_relays(address.relay))
+            self._note_outage()
 
     def founder_settings(self) -> dict[str, Any]:
         """Return the settings with which members can reach a run's founder. Raises ConfigError."""
@@ -99,6 +127,15 @@ class GroupHost:
     @property
     def has_relay(self) -> bool:
         return bool(self._address.relay)
+
+    @property
+    def contacts(self) -> tuple[str, ...]:
+        return self._address.contacts
+
+    @property
+    def relays(self) -> str:
+        """The group's relays now, as in the setting `relay`."""
+        return self._address.relay
 
     def announce(self, **changes: Any) -> None:
         self.notice = replace(self.notice, **changes)
@@ -125,10 +162,26 @@ class GroupHost:
                 return
             time.sleep(POLL_S)
 
-    def _on_relay(self, failure: ConnectError | None) -> None:
-        if failure is not None and self._relay_failure is None and self._opened_at:
-            self._warn(f"{failure.problem}; members are cut off until it is back")
-        self._relay_failure = failure
+    def _on_relay(self, endpoint: str, failure: ConnectError | None) -> None:
+        self._note_outage()
+
+    def _note_outage(self) -> None:
+        registrations = self._registrations
+        if registrations is None:
+            return
+        failures = registrations.failures
+        if registrations.working:
+            self.is_cut_off = False
+        elif len(failures) == len(registrations.endpoints) and not self.is_cut_off:
+            self.is_cut_off = True
+            refusals = [each.problem for each in failures.values() if isinstance(each, RelayRefusedError)]
+            problem = refusals[0] if refusals else silence_text(registrations.endpoints)
+            remedy = f"start a relay again, or name another with `geo-diloco group create {self.folder.name} --relay`"
+            self._warn(f"{problem}; members train on, but nothing is merged until you {remedy}")
+
+    def _working_relay(self) -> str:
+        working = self._registrations.working if self._registrations else []
+        return working[0].to_string() if working else self._address.relay.partition(",")[0]
 
     def _answer(self, check_in: CheckIn) -> Announcement:
         key = check_in.member
@@ -153,7 +206,9 @@ class GroupHost:
         self._told[key] = notice.stage
         is_trusted = record.members[key].is_trusted
         reply |= {"is_trusted": is_trusted, "ongoing": record.ongoing, "awaited": record.awaited}
-        reply["relay"] = self._address.relay if is_trusted else ""
+        reply["contacts"] = list(self._address.contacts)
+        if is_trusted:
+            reply |= {"relay": self._working_relay(), "relays": self._address.relay}
         invite = notice.invites.get(key, "")
         if not invite and notice.stage in (GroupStage.GATHERING, GroupStage.TRAINING):
             return Announcement(**reply, stage=GroupStage.PREPARING)
@@ -189,6 +244,7 @@ def _admit(record: GroupRecord, check_in: CheckIn) -> bool:
     member = record.members[key]
     if PRINTED_ID.fullmatch(member.name):  # no command takes that for a name
         member.name = check_in.name
+    member.contacts = tuple(check_in.contacts) or member.contacts
     member.device = check_in.device
     member.has_gpu = check_in.has_gpu
     member.is_outdated = "standby" not in check_in.model_fields_set

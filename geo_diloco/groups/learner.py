@@ -2,7 +2,7 @@
 
 Its standard input has a line of settings, then a line with the invite, and then one that lets training begin. The end
 of that input makes it leave. It answers with lines of JSON, which `process.py` reads. It is a learner, unless its
-argument is `standby`, or `describe`, with which it only reports its device.
+argument is `standby`, or `describe`, with which it only reports its device. A standby's further lines name new relays.
 """
 
 from __future__ import annotations
@@ -13,6 +13,8 @@ import os
 import signal
 import sys
 import threading
+import time
+from collections import deque
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -33,6 +35,8 @@ if TYPE_CHECKING:
 
 Report = Callable[..., None]
 POLL_S = 0.05
+STEPPED_S = 5.0
+"""How often a learner reports that it still takes steps."""
 
 
 def main() -> None:
@@ -106,7 +110,8 @@ def _train(config: PeerConfig, orders: BinaryIO, report: Report) -> None:
     if not (line := orders.readline()):
         return
     order = json.loads(line)
-    may_begin = _follow_in_background(orders)
+    may_begin = threading.Event()
+    _follow_in_background(orders, lambda order: may_begin.set())
 
     def accept(peer: Peer) -> None:
         if peer.rank == 0:
@@ -116,12 +121,21 @@ def _train(config: PeerConfig, orders: BinaryIO, report: Report) -> None:
 
     def wait_for_others(peer: Peer) -> None:
         report("ready")
+        threading.Thread(target=_report_steps, args=(peer, report), name="steps", daemon=True).start()
         while not (may_begin.wait(POLL_S) or peer.control.leave_reason or peer.finished):
             pass
 
     check = partial(_check_run, order.get("download_limit"), has_data_dir=config.data_dir is not None)
     result = join_and_train(_parsed(order["invite"]), _with_order(config, order), accept, wait_for_others, check)
     report("ended", is_finished=result.is_finished, tokens=result.tokens_merged)
+
+
+def _report_steps(peer: Peer, report: Report) -> None:
+    while True:
+        steps = peer.control.work.steps
+        time.sleep(STEPPED_S)
+        if peer.control.work.steps != steps:
+            report("stepped")
 
 
 def _stand_by(config: PeerConfig, orders: BinaryIO, report: Report) -> None:
@@ -137,7 +151,8 @@ def _stand_by(config: PeerConfig, orders: BinaryIO, report: Report) -> None:
     order = json.loads(line)
     config = _with_order(config, order)
     set_threads(config.threads)
-    _follow_in_background(orders)
+    new_relays: deque[str] = deque(maxlen=1)
+    _follow_in_background(orders, lambda order: new_relays.append(order["relay"]))
 
     def accept(manifest: RunManifest, corpus_bytes: int) -> None:
         has_data = config.data_dir is not None or manifest.data.own is not None  # a standby reads no site's own files
@@ -161,6 +176,8 @@ def _stand_by(config: PeerConfig, orders: BinaryIO, report: Report) -> None:
         while not signals.stop_requested.wait(POLL_S):
             if standby.failure is not None:
                 raise standby.failure
+            if new_relays:
+                standby._use_relays(new_relays.pop())
             if not is_ready and (standby._has_corpus.is_set() or standby.is_finished):
                 is_ready = True
                 report("ready")
@@ -195,17 +212,15 @@ def _parsed(text: str) -> Invite:
     return invite
 
 
-def _follow_in_background(orders: BinaryIO) -> threading.Event:
-    """Leave at the end of the orders. Return an event that the order to begin sets."""
-    may_begin = threading.Event()
+def _follow_in_background(orders: BinaryIO, obey: Callable[[dict[str, Any]], None]) -> None:
+    """Pass each further order to `obey`, in another thread, and leave at their end."""
 
     def follow() -> None:
-        while orders.readline():
-            may_begin.set()
+        while (line := orders.readline()).endswith(b"\n"):
+            obey(json.loads(line))
         _thread.interrupt_main(signal.SIGTERM)
 
     threading.Thread(target=follow, name="orders", daemon=True).start()
-    return may_begin
 
 
 if __name__ == "__main__":

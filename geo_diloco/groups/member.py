@@ -55,7 +55,10 @@ SEARCH_S = 2.0
 """The time between check-ins while the owner is away."""
 ASK_STANDBYS_S = 5.0
 ABSENT_S = 120.0
-"""A learner gives back its memory if neither the owner nor a standby that needs it has answered for this long."""
+"""A learner gives back its memory if it has been idle for this long, and nobody of the run has answered meanwhile.
+
+The time does not count while the relays are down, since the run then goes on as soon as one returns.
+"""
 LINGER_S = 60.0
 """How long a standby serves a finished run to the other members, if the owner does not ask for it."""
 ATTEMPTS = 3
@@ -116,6 +119,10 @@ class GroupMember:
         self._ongoing = membership.ongoing()
         """Present if the run may go on without the owner."""
         self._heard_at = time.monotonic()
+        self._needed_at = self._heard_at
+        """When the learner last trained, or was cut off by the relays."""
+        self.obstacle = ""
+        """Why the owner could not be reached even if it were there."""
         self._owner_heard_at = -ABSENT_S
         """When the owner last spoke of `_run`."""
         self._disk_checked_at = -DISK_EVERY_S
@@ -183,15 +190,29 @@ class GroupMember:
 
     # ---- news
 
+    def hear_obstacle(self, obstacle: str) -> None:
+        """Say once that this machine is cut off, and once that it is not any more."""
+        if obstacle and not self.obstacle:
+            is_training = self._state()[0] == MemberState.TRAINING
+            sequel = "training goes on, and is merged later" if is_training else "trying again"
+            self.tell(f"{obstacle}; {sequel}", topic="link")
+        elif self.obstacle and not obstacle:
+            self.tell("connected again", topic="link")
+        self.obstacle = obstacle
+
     def hear(self, announcement: Announcement) -> None:
+        self._membership.take_contacts(announcement)
+        self._standby.use_relays(announcement.relays)
         if announcement.awaited != self._membership.awaited:
             self._membership.set_awaited(announcement.awaited)
             self._disk_checked_at = -DISK_EVERY_S
         ongoing = self._ongoing
         is_silent_on_run = not announcement.run or announcement.stage == GroupStage.CLOSED
         if ongoing is not None and announcement.ongoing == ongoing.announcement.run and is_silent_on_run:
+            news: dict[str, Any] = {"relay": announcement.relay, "relays": announcement.relays}
             if not announcement.is_trusted:
-                self._remember(ongoing.announcement.model_copy(update={"is_trusted": False, "standby_invite": ""}))
+                news |= {"is_trusted": False, "standby_invite": ""}
+            self._remember(self._membership.at_known_relays(ongoing.announcement).model_copy(update=news))
             return
         was_over = self._announced is None or self._announced.stage not in _HAS_RUN
         if was_over and announcement.stage in _HAS_RUN and announcement.run == self._run and ongoing is None:
@@ -239,7 +260,10 @@ class GroupMember:
     def act(self) -> None:
         """Bring the processes and the folder in line with the last announcement. Call it often."""
         silent_s = time.monotonic() - self._heard_at
-        if silent_s > ABSENT_S:
+        if self._learner is not None:
+            self._needed_at = time.monotonic() if self.obstacle else max(self._needed_at, self._learner.stepped_at)
+        idle_s = min(silent_s, time.monotonic() - self._needed_at)
+        if idle_s > ABSENT_S or silent_s > ABANDONED_S:
             self._announced = None
         if silent_s > ABANDONED_S:
             self._set_ongoing(None)
@@ -322,7 +346,7 @@ class GroupMember:
         if why := self._why_resting():
             return why
         if announced is None:
-            return f"nobody of the run has answered for {ABSENT_S:.0f} s, so check this machine's connection"
+            return "nobody of the run answers, so check this machine's connection"
         if announced.stage == GroupStage.PREPARING:
             return "" if self._learner is not None or not self._attempts.failures else "its learner has failed"
         return "" if announced.stage in _HAS_RUN and not self._is_done else "the owner has stopped the run"
@@ -570,11 +594,9 @@ async def _follow(member: GroupMember, membership: MemberFolder, **description: 
     async def keep_asking(client: GroupClient) -> None:
         nonlocal is_member
         while True:
-            was_cut_off = bool(client.obstacle)
             report = member.report()
             answer = await client.check_in(**report)
-            if bool(client.obstacle) != was_cut_off:
-                member.tell("connected again" if was_cut_off else f"{client.obstacle}; trying again", topic="link")
+            member.hear_obstacle(client.obstacle)
             if answer is not None and answer.stage == GroupStage.REFUSED:
                 is_member = False
                 member.is_leaving = True

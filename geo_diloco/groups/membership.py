@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shutil
 import time
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
@@ -18,8 +18,10 @@ from geo_diloco.node.folder.bases import BASES_FOLDER, prune_bases
 from geo_diloco.node.folder.rundir import STANDBY_FOLDER, RunDir, disk_failures
 from geo_diloco.runtime.discovery.contacts import Contacts, read_contacts, write_contacts
 from geo_diloco.runtime.storage.disk import atomic_write, free_bytes, used_bytes
-from geo_diloco.runtime.wire.group import AWAITED_MAX, Announcement, GroupInvite
+from geo_diloco.runtime.wire.group import AWAITED_MAX, STANDBYS_MAX, Announcement, GroupInvite
 from geo_diloco.runtime.wire.identity import Identity
+from geo_diloco.runtime.wire.invite import CONTACTS_MAX, Invite
+from geo_diloco.runtime.wire.urls import at_relays, relay_endpoints
 from geo_diloco.system import autostart
 
 BASES_BYTES = 50_000_000_000
@@ -49,6 +51,11 @@ class MemberFolder:
         self._key = self.root / "group-member.key"
         self._settings = self.root / "group-settings.toml"
         self._ongoing = self.root / "group-ongoing.json"
+        self._contacts = self.root / "group-contacts.json"
+        self.told_contacts: tuple[str, ...] = ()
+        """The owner's addresses, as it has last announced them."""
+        with suppress(OSError, RemoteProtocolError):
+            self.told_contacts = read_contacts(self._contacts).addresses[:CONTACTS_MAX]
         self.awaited: Collection[str] | None = None
         """The runs whose standby's state must be kept. Until the owner has said, that is all of them."""
         self._login_name = f"geo-diloco-{invite.name}-{invite.group[:8]}"
@@ -78,6 +85,29 @@ class MemberFolder:
             if invite := GroupInvite.parse((root / _INVITE_FILE).read_text("ascii")):
                 return cls(invite, root)
         return None
+
+    @property
+    def contacts(self) -> tuple[str, ...]:
+        """Where to look for the owner. Either the invite or the last announcement may be the newer."""
+        return tuple(dict.fromkeys((*self.told_contacts, *self.invite.contacts)))
+
+    def take_contacts(self, announcement: Announcement) -> None:
+        """Remember the owner's addresses, for a restart with an old invite and for the learners that are running."""
+        contacts = tuple(announcement.contacts[:CONTACTS_MAX])
+        if not contacts or contacts == self.told_contacts:
+            return
+        self.told_contacts = contacts
+        with suppress(OSError):
+            write_contacts(self._contacts, Contacts(contacts))
+        with suppress(InviteError):  # it has none between runs
+            invite = Invite.parse(announcement.invite)
+            if relays := relay_endpoints(contacts):
+                _add_contacts(invite.run, at_relays(invite.contacts, relays))
+
+    def at_known_relays(self, announcement: Announcement) -> Announcement:
+        """Give the standbys of an earlier announcement their addresses at the relays that are known now."""
+        standbys = at_relays(announcement.standbys, relay_endpoints(self.contacts))[:STANDBYS_MAX]
+        return announcement.model_copy(update={"standbys": standbys, "contacts": list(self.contacts)})
 
     def enter(self) -> Identity:
         """Store the invite, and return the member's key. Raises UserError."""
@@ -110,7 +140,7 @@ class MemberFolder:
             self.awaited = ()
             self.remove_runs()
             shutil.rmtree(self.root / BASES_FOLDER, ignore_errors=True)
-            for path in (self._settings, self._ongoing, self._key, self.root / _INVITE_FILE):
+            for path in (self._settings, self._ongoing, self._contacts, self._key, self.root / _INVITE_FILE):
                 path.unlink(missing_ok=True)
 
     def run_folder(self, run: str) -> Path:
@@ -121,7 +151,8 @@ class MemberFolder:
 
     def ongoing(self) -> OngoingRun | None:
         with suppress(OSError, ValueError):
-            return OngoingRun.model_validate_json(self._ongoing.read_bytes())
+            stored = OngoingRun.model_validate_json(self._ongoing.read_bytes())
+            return stored.model_copy(update={"announcement": self.at_known_relays(stored.announcement)})
         return None
 
     def save_ongoing(self, run: OngoingRun | None) -> None:
@@ -131,7 +162,7 @@ class MemberFolder:
             else:
                 atomic_write(self._ongoing, run.model_dump_json().encode(), mode=0o600)
         if run is not None and run.announcement.standbys and not run.has_seen_end:
-            _add_contacts(run.announcement)
+            _add_contacts(run.announcement.run, run.announcement.standbys)
 
     def kept_runs(self) -> dict[str, bool]:
         """Return the runs of which a standby's state is here, and whether each is complete."""
@@ -215,12 +246,12 @@ class MemberFolder:
         prune_bases(self.root, limit - max(used_bytes(*self._run_folders()), needed), bases)
 
 
-def _add_contacts(announcement: Announcement) -> None:
-    """Tell this machine's running learners of the standbys. A founder that hands over may leave before they ask it."""
-    path = RunDir(default_root(RunId(announcement.run))).contacts
+def _add_contacts(run: str, servers: Sequence[str]) -> None:
+    """Tell this machine's running learners of servers. A founder that hands over may leave before they ask it."""
+    path = RunDir(default_root(RunId(run))).contacts
     with suppress(OSError, RemoteProtocolError):
         path.parent.mkdir(parents=True, exist_ok=True)
-        write_contacts(path, Contacts(tuple(announcement.standbys)).before(read_contacts(path)))
+        write_contacts(path, Contacts(tuple(servers)).before(read_contacts(path)))
 
 
 def _set_mark(mark: Path, *, is_set: bool) -> None:

@@ -72,6 +72,8 @@ class PeerProcess:
         self.run = ""
         """The run that it was told to join."""
         self.has_begun = False
+        self.stepped_at = 0.0
+        """About when a learner last finished a step, on the monotonic clock."""
         self.is_complete = False
         """Whether a standby has the finished run's model, and its report if it is the syncer."""
         self.device: tuple[str, bool] | None = None
@@ -115,6 +117,10 @@ class PeerProcess:
         if self.run and not self.has_begun:
             self.has_begun = True
             self._send({})
+
+    def use_relays(self, relays: str) -> None:
+        """Replace the relays of a standby that was told to join."""
+        self._send({"relay": relays})
 
     @property
     def is_leaving(self) -> bool:
@@ -178,6 +184,8 @@ class PeerProcess:
             return
         if event["event"] == "ready":
             self._is_ready = True
+        elif event["event"] == "stepped":
+            self.stepped_at = time.monotonic()
         elif event["event"] == "complete":
             self.is_complete = event["is_complete"]
         elif event["event"] == "device":

@@ -70,6 +70,8 @@ class MemberStandby:
         self._retry_s = 0.0
         self._retry_at = 0.0
         self._was_complete = False
+        self._relays = ""
+        """The group's relays that the process was last given. Empty if this machine has an address of its own."""
         self.waiting_result = ""
         """The run whose model the user was told of."""
         self.completed_at = 0.0
@@ -151,7 +153,7 @@ class MemberStandby:
         settings = no_limits | standby_settings(config)
         settings["metrics"] = offset_port(config.metrics, 1) or "none"
         if not config.can_serve:
-            settings["relay"] = announced.relay
+            settings["relay"] = self._relays = announced.relays or announced.relay
         settings = {"host": "0.0.0.0" if config.announce else "127.0.0.1"} | settings
         settings = peer_config_from(settings).model_dump(mode="json", exclude_unset=True, exclude={"dht_host"})
         settings["contacts"] = announced.standbys
@@ -159,6 +161,12 @@ class MemberStandby:
         limit = self._membership.standby_download_limit() if has_default_limit and must_download else None
         order = JoinOrder(invite=announced.standby_invite, run_dir=folder, settings=settings, download_limit=limit)
         process.join(announced.run, order)
+
+    def use_relays(self, relays: str) -> None:
+        """Pass a change of the group's relays on to a running standby."""
+        if self._process is not None and self.run and self._relays and relays not in ("", self._relays):
+            self._relays = relays
+            self._process.use_relays(relays)
 
     def leave(self) -> None:
         if self._process is not None:

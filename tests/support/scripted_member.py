@@ -26,6 +26,8 @@ class ScriptedProcess:
         self.run = ""
         self.is_ready = self.has_begun = self.is_leaving = self.is_complete = False
         self.outcome = None
+        self.stepped_at = 0.0
+        self.relays = ""
 
     def join(self, run, order):
         self.run = run
@@ -36,6 +38,9 @@ class ScriptedProcess:
         self.is_ready = True
         order.run_dir.mkdir(exist_ok=True, parents=True)
         RunDir(order.run_dir).joined.touch()
+
+    def use_relays(self, relays):
+        self.relays = relays
 
     def begin(self):
         self.has_begun = True

@@ -133,6 +133,26 @@ class GroupCrew:
     def why_no_standby(self, member: MemberRecord, seen: MemberSighting) -> str:
         return why_no_standby(member, seen, has_relay=self._host.has_relay)
 
+    @property
+    def is_cut_off(self) -> bool:
+        """Whether the members are out of reach because no relay works."""
+        return self._host.is_cut_off
+
+    @property
+    def contacts(self) -> tuple[str, ...]:
+        """The owner's addresses, which name the group's relays."""
+        return self._host.contacts
+
+    def renew_contacts(self) -> None:
+        """Put the founder's current addresses into the invites that the members have."""
+        contacts = Invite.parse(RunDir(self._run_dir).invite.read_text("utf-8")).contacts
+
+        def renewed(invites: Mapping[str, str]) -> dict[str, str]:
+            return {key: replace(Invite.parse(text), contacts=contacts).to_string() for key, text in invites.items()}
+
+        notice = self._host.notice
+        self._host.announce(invites=renewed(notice.invites), standby_invites=renewed(notice.standby_invites))
+
     def update(self, status: RunStatus) -> None:
         """`status` is the syncer's, if there is one."""
         before = self._rights()

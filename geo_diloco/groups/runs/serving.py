@@ -24,6 +24,7 @@ from geo_diloco.groups.runs.report import adopt_report
 from geo_diloco.groups.runs.succession import Succession, status_with_model
 from geo_diloco.manifest import RunManifest
 from geo_diloco.node.folder.rundir import RunDir, read_manifest
+from geo_diloco.runtime.discovery.contacts import Contacts
 from geo_diloco.runtime.wire.group import AWAITED_MAX, GroupStage, MemberState
 from geo_diloco.runtime.wire.status import RunStatus
 from geo_diloco.training.lifecycle.imports import lasting_imports
@@ -80,6 +81,8 @@ class ServedRun:
         self._is_trained = False
         self._run = ""
         self._has_said_waiting = False
+        self._relays = ""
+        """Those that the founder uses."""
 
     def __enter__(self) -> Self:
         choices = self._choices
@@ -172,8 +175,9 @@ class ServedRun:
     def _founder_config(self) -> PeerConfig:
         settings = self._choices.founder.model_dump(exclude_unset=True)
         settings |= self._host.founder_settings() if self._host else {"host": NO_HOST}
+        self._relays = settings.get("relay", "") if self._host else ""
         if self._host is not None and self._run in (record := self._host.folder.read()).awaited:
-            settings["contacts"] = tuple(record.standby_addresses(self._run))
+            settings["contacts"] = Contacts(tuple(record.standby_addresses(self._run))).addresses
         return peer_config_from({"log_level": "warning"} | settings | {"dht_host": NO_HOST})
 
     def _open(self, founder: Founder, stack: ExitStack) -> None:
@@ -182,6 +186,7 @@ class ServedRun:
         self._pending.begin(founder.run_dir)
         if (host := self._host) is None:
             return
+        founder._leave_outages_to_caller()
         record_group(founder.run_dir, host.folder.name)
         host.wait_roll_call()
         self._crew = GroupCrew(host, founder.run_dir, read_manifest(RunDir(founder.run_dir)))
@@ -211,6 +216,10 @@ class ServedRun:
         own = RunStatus.parse(founder.status())
         if self._crew is None or self._succession is None:
             return own
+        if self._host is not None and self._host.relays != self._relays:
+            self._relays = self._host.relays
+            founder._use_relays(self._relays)
+            self._crew.renew_contacts()
         syncers = self._succession.syncers_status(own)
         if not own.finished:
             self._succession.reclaim_if_lost(has_syncer=syncers is not None or bool(own.connected))
@@ -235,6 +244,8 @@ class ServedRun:
         else:
             self._announce(GroupStage.TRAINING if self._may_begin else GroupStage.GATHERING)
         machines = self._machines(status)
+        if self._crew is not None and self._crew.is_cut_off and self._own is None and not status.finished:
+            return RunProgress(phase="waiting for the members", machines=machines)  # the host has said why
         if self._crew is not None and self._crew.is_shared and status.role != "syncer" and not status.finished:
             return RunProgress(phase="looking for the run's syncer", machines=machines)  # own figures may be stale
         if not (self._may_begin or status.finished):

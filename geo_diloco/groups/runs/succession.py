@@ -19,7 +19,7 @@ from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.node.search import try_peer
 from geo_diloco.protocol.ballots import majority
 from geo_diloco.protocol.reasons import Why
-from geo_diloco.runtime.net.client import fetch_status
+from geo_diloco.runtime.net.client import fetch_status, known_relays
 from geo_diloco.runtime.net.signing import signed_session
 from geo_diloco.runtime.wire.group import MemberState, StandbyState
 from geo_diloco.runtime.wire.status import RunStatus, SyncerInfo
@@ -82,6 +82,7 @@ class Succession:
         if syncer is None or syncer.peer == own.peer or not syncer.address:
             return None
         if is_fresh or time.monotonic() - self._asked_at >= ASK_EVERY_S:
+            known_relays(self._session).contacts = lambda: self._crew.contacts
             url = url_from_address(syncer.address, peer=syncer.peer)
             answer = self._thread.wait(try_peer(fetch_status(self._session, url), ANSWER_S))
             self._asked_at = time.monotonic()
@@ -126,7 +127,7 @@ class Succession:
         if not obstacles:
             return _Outlook(f"{waits}; to let a member take over, run `geo-diloco group trust {self._group} MEMBER`")
         is_cut_off = not any(seen.is_online for _, seen in crew.members.values())
-        if is_cut_off and "outlook" in self._said:  # the members may be going on already
+        if crew.is_cut_off or (is_cut_off and "outlook" in self._said):  # the members may be going on already
             return None
         if all(obstacles.values()):
             reasons = ", and ".join(f"{name} {why}" for name, why in obstacles.items())
@@ -141,7 +142,9 @@ class Succession:
             return _Outlook(f"the run would survive this machine: {names} can take over")
         if MemberState.LOADING in crew.states() or status.election.roster_plan_code not in _TOO_FEW_MACHINES:
             return None
-        text = f"{waits}, because an election needs three separate machines; --detach hands it over to {name}"
+        rule = "an election needs three separate machines"
+        sharing = "members on one computer count as one, unless the manifest sets election.one_machine"
+        text = f"{waits}, because {rule} ({sharing}); --detach hands it over to {name}"
         return _Outlook(text, may_pass=sum(seen.is_online for _, seen in crew.members.values()) > 1)
 
     def _tell(self, topic: str, text: str) -> None:
@@ -157,7 +160,8 @@ class Succession:
         self._founder._explain_elections(explains=not crew.has_result)  # a finished run needs none
         is_starting = any(seen.stands_by(crew.run) and not seen.standby_obstacle for _, seen in crew.trusted())
         is_served = has_syncer or is_starting
-        if self._has_just_returned() or is_served or not crew.is_shared:
+        may_return = crew.is_cut_off and bool(_holders(crew))  # a relay's return brings them back
+        if self._has_just_returned() or is_served or may_return or not crew.is_shared:
             self._served_at = time.monotonic()
             return
         waited_s = time.monotonic() - self._served_at

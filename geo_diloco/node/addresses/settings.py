@@ -12,7 +12,7 @@ from pathlib import Path
 from yarl import URL
 
 from geo_diloco.common.machine_settings import NO_HOST, SETTINGS
-from geo_diloco.common.relay_address import RelayAddress
+from geo_diloco.common.relay_address import RelayAddress, parse_relays
 from geo_diloco.config import PeerConfig, is_loopback, peer_config_from, split_announce
 from geo_diloco.errors import ConfigError
 from geo_diloco.manifest import RunManifest
@@ -26,29 +26,28 @@ from geo_diloco.runtime.wire.urls import host_port, is_address, is_private, pinn
 from geo_diloco.system.local_socket import socket_host, socket_name
 
 
-def relay_of(config: PeerConfig) -> RelayAddress | None:
-    return RelayAddress.parse(config.relay) if config.relay else None
+def relays_of(config: PeerConfig) -> tuple[RelayAddress, ...]:
+    return parse_relays(config.relay)
 
 
 def bootstraps_of(config: PeerConfig) -> tuple[str, ...]:
-    """Return the configured bootstraps. A relay's host is one of them."""
-    relay = relay_of(config)
-    return tuple(dict.fromkeys((relay.bootstrap_url, *config.bootstraps))) if relay else config.bootstraps
+    """Return the configured bootstraps. The relays' hosts are among them."""
+    return tuple(dict.fromkeys((*(each.bootstrap_url for each in relays_of(config)), *config.bootstraps)))
 
 
 def listen_host(config: PeerConfig, peer: str = "") -> str:
     """Return the address to listen on. By default, a relayed peer lets its local network connect directly."""
     if config.host == NO_HOST:
         return socket_host(route_of(peer))
-    relay = relay_of(config)
-    is_open_to_neighbours = relay and not is_loopback(relay.endpoint) and "host" not in config.model_fields_set
+    has_remote_relay = any(not is_loopback(each.endpoint) for each in relays_of(config))
+    is_open_to_neighbours = has_remote_relay and "host" not in config.model_fields_set
     return "0.0.0.0" if is_open_to_neighbours else config.host
 
 
 def http_address(config: PeerConfig, bound_port: int, peer: str = "") -> str:
     """Return the address that this peer publishes. Raises ConfigError if it can't be known."""
-    if relay := relay_of(config):
-        return f"{relay.endpoint}/{route_of(peer)}"
+    if relays := relays_of(config):
+        return f"{relays[0].endpoint}/{route_of(peer)}"
     if config.host == NO_HOST and config.announce:
         raise ConfigError("--announce needs a port, and this peer has --host none; add --host 0.0.0.0")
     if config.host == NO_HOST:

@@ -137,6 +137,10 @@ class ListeningPeer:
         assert self._launcher is not None
         return self._launcher.evaluation_pause
 
+    def _use_relays(self, relays: str) -> None:
+        """Replace the relays of a peer that has some, given as in the setting `relay`."""
+        self._thread.call(lambda: self._node.use_relays(relays))
+
     def _serve_metrics(self, config: PeerConfig, run: str, log: EventLog) -> None:
         self.metrics_url = serve_metrics(self._thread, config.metrics, run, lambda: self._launcher, log)
 
@@ -206,7 +210,12 @@ class Founder(ListeningPeer):
 
     def _explain_elections(self, *, explains: bool) -> None:
         """Say whether the log is to explain why no syncer is elected, or leaves that to the caller."""
-        self._ctx.log.explained_topics = () if explains else ("election",)
+        others = set(self._ctx.log.explained_topics) - {"election"}
+        self._ctx.log.explained_topics = others if explains else {*others, "election"}
+
+    def _leave_outages_to_caller(self) -> None:
+        """Keep the log from saying that no relay answers."""
+        self._ctx.log.explained_topics = {*self._ctx.log.explained_topics, "outage"}
 
     @property
     def invite(self) -> str:

@@ -13,6 +13,8 @@ from geo_diloco.protocol.events import StandbyDialled
 from geo_diloco.runtime.driver import Driver, Interpreter
 from geo_diloco.runtime.net.access import AccessControl
 from geo_diloco.runtime.net.control import check_peer_at
+from geo_diloco.runtime.net.relay import RelayDownError
+from geo_diloco.runtime.net.relay_choice import KnownRelays
 from geo_diloco.runtime.wire.urls import url_from_address
 
 DIALS_MAX = 16
@@ -23,8 +25,9 @@ PENDING_MAX = 1024
 class DialBackHandler:
     """Performs `DialStandby`, with at most one dial per peer in progress."""
 
-    def __init__(self, driver: Driver, access: AccessControl, log: EventLog) -> None:
+    def __init__(self, driver: Driver, access: AccessControl, log: EventLog, relays: KnownRelays) -> None:
         self._driver, self._access, self._log = driver, access, log
+        self._relays = relays
         self._pending: set[PeerId] = set()
         self._slots = asyncio.Semaphore(DIALS_MAX)
 
@@ -39,14 +42,16 @@ class DialBackHandler:
     async def _dial(self, peer: PeerId, address: str) -> None:
         topic, ok = f"standby {peer[:8]}", False
         try:
+            url = url_from_address(address, peer=peer)
             async with self._slots:
-                await check_peer_at(
-                    url_from_address(address, peer=peer), self._access.own.run, peer, access=self._access
-                )
+                await check_peer_at(url, self._access.own.run, peer, access=self._access, relays=self._relays)
             ok = True
             self._log.forget(topic)
         except (TransferError, RefusedError, RemoteProtocolError) as exc:
             self._log.note(topic, str(exc))
+            has_seat = any(each.peer == peer for each in self._driver.core.election.roster)
+            if has_seat and isinstance(exc.__cause__, RelayDownError):
+                return  # that says nothing about the standby, and the state machine asks again
         finally:
             self._pending.discard(peer)
         self._driver.feed(StandbyDialled(peer, address, ok))

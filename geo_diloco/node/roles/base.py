@@ -34,6 +34,7 @@ from geo_diloco.node.resources.disk import history_budget, keeps_history
 from geo_diloco.node.services.activity import ActivityMeter
 from geo_diloco.node.services.compaction import Compactor
 from geo_diloco.node.services.locator import PeerLocator
+from geo_diloco.node.services.outage import OutageReporter
 from geo_diloco.node.services.progress import ProgressLogger
 from geo_diloco.node.services.snapshots import SnapshotKeeper
 from geo_diloco.node.startup.contacts import ContactBook
@@ -65,6 +66,7 @@ from geo_diloco.protocol.identity import HelloInfo, LocalPeer
 from geo_diloco.protocol.messages import BlobRef, Commit, Hello, Message, RoundOpen, Welcome
 from geo_diloco.runtime.bootstrap.fallback import PeerDirectory
 from geo_diloco.runtime.driver import Driver, Interpreter
+from geo_diloco.runtime.net.client import known_relays
 from geo_diloco.runtime.net.control import ControlLink, connect_control
 from geo_diloco.runtime.net.signing import sign_requests
 from geo_diloco.runtime.storage.chain import ChainCopy
@@ -72,6 +74,7 @@ from geo_diloco.runtime.storage.disk import atomic_write
 from geo_diloco.runtime.storage.store import BlobStore
 from geo_diloco.runtime.transfer.context import TransferContext
 from geo_diloco.runtime.transfer.sources import SourcePool
+from geo_diloco.runtime.wire.urls import is_relayed
 from geo_diloco.tape import Boot, TapeWriter
 from geo_diloco.tape.writer import TAPE_BYTES_KEPT
 
@@ -125,6 +128,8 @@ class Node(ABC):
         self.driver = driver = Driver(boot.fresh_core(), log=ctx.log, tape=tape)
         self.core = driver.core
         self.locator = PeerLocator(ctx, driver, directory, book, transfers, hello.address)
+        self.relays = known_relays(transfers.session)
+        self.relays.contacts = lambda: (*self.locator.relayed_addresses(), *book.known.addresses)
         self.sources = sources = _source_pool(ctx, transfers, self.locator)
         self.follower = FollowerHandler(ctx, driver, sources, ResyncHandler(ctx, driver, sources))
         self.links = Links(
@@ -169,6 +174,14 @@ class Node(ABC):
         urls = self.sources.urls()
         return (self.reconnector.connection, urls[0]) if urls else (0, "")
 
+    def _has_syncer(self) -> bool:
+        return self.core.serves or self.reconnector.connection != 0
+
+    def _needs_relay(self) -> bool:
+        """Return whether all of this peer's own relays fail, or it has lost a syncer that is behind one."""
+        is_syncer_relayed = any(is_relayed(address) for _, address in self.locator.by_chain()[:1])
+        return bool(self.progress.relay_problem()) or (is_syncer_relayed and not self._has_syncer())
+
     @abstractmethod
     def status(self) -> dict[str, Any]:
         """Return this peer's view of the run."""
@@ -208,6 +221,8 @@ class Node(ABC):
         sign_requests(self.transfers.session, self.ctx.access.own).may_upload_to = self.ctx.access.is_standby
         if first is not None:
             self.reconnector.begin_at(first)
+        outages = OutageReporter(self.ctx, self.relays, self._has_syncer, self._needs_relay)
+        self._spawn(outages.run(), name="outages")
         self._spawn(self._seek(), name="seek")
         self._spawn(self.meter.run(self.driver), name="activity")
         self._spawn(self.ctx.disk.run(), name="disk")

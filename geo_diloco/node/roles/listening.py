@@ -206,6 +206,7 @@ class ListeningNode(Node):
         hello = describe_machine(endpoints.address, name=ctx.config.name)
         super().__init__(ctx, hello, transfers, book, directory, endpoints.relay_problem)
         self._endpoints = endpoints
+        self.locator.relayed_addresses = endpoints.relays.addresses
         self._data = data
         self._evaluation = evaluation
         self._is_drained = False
@@ -222,7 +223,7 @@ class ListeningNode(Node):
             {
                 **self.syncer.interpreters(),
                 **evaluation.interpreters(driver),
-                **DialBackHandler(driver, ctx.access, ctx.log).interpreters(),
+                **DialBackHandler(driver, ctx.access, ctx.log, self.relays).interpreters(),
                 RunFinished: lambda effect: driver.start(self._finish(), name="finish"),
             }
         )
@@ -248,6 +249,9 @@ class ListeningNode(Node):
         self._spawn(self._evaluation.follow_accelerators(self.driver), name="accelerators")
         self._spawn(self._follow_extensions(), name="extensions")
         self._start_tasks(first)
+        relays = self._endpoints.relays
+        self._spawn(relays.follow_owner(self.transfers.session, self._syncer_connection), name="list of relays")
+        self._spawn(relays.report_outages(self.driver), name="missed relays")
         self._spawn(self._maintain(self.compactor.proof), name="maintenance")
         self._spawn(self._endpoints.lag.run(), name="lag")
         self._spawn(self._endpoints.history.run(self.driver), name="history")
@@ -262,8 +266,18 @@ class ListeningNode(Node):
         self._has_started = True
         self._spawn(self._log_progress(), name="progress")
         self._spawn(self._report_damage(), name="damage")
-        info = write_founder_info(ctx, maddrs=self.directory.visible_maddrs, http=self._endpoints.address, port=port)
-        return replace(info, **self._syncer_info())
+        return replace(self._write_invites(self._endpoints.address, port), **self._syncer_info())
+
+    def use_relays(self, relays: str) -> None:
+        """Replace the relays of a peer that has some, and name the new ones in its invite files."""
+        self._endpoints.relays.use(relays)
+        if addresses := self._endpoints.relays.addresses():
+            with suppress(OSError):  # the disk monitor reports a full disk
+                self._write_invites(addresses[0], read_ports(self.ctx.run_dir).http)
+
+    def _write_invites(self, http: str, port: int) -> FounderInfo:
+        relayed = self._endpoints.relays.addresses()
+        return write_founder_info(self.ctx, maddrs=self.directory.visible_maddrs, http=http, port=port, relayed=relayed)
 
     async def _save_initial_state(self) -> None:
         """Put Theta_0 on disk before anyone is invited: a seed or a hub may not give the same bits again."""

@@ -33,7 +33,7 @@ from geo_diloco.runtime.net.client import fetch_status
 from geo_diloco.runtime.transfer.context import TransferContext
 from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.runtime.wire.status import RunStatus
-from geo_diloco.runtime.wire.urls import url_from_address
+from geo_diloco.runtime.wire.urls import server_of, url_from_address
 
 PUBLISH_EVERY_S = 20.0
 LOOKUP_EVERY_S = 5.0
@@ -65,6 +65,8 @@ class PeerLocator:
         self._ctx, self._driver, self._core = ctx, driver, driver.core
         self._directory, self._book, self._transfers = directory, book, transfers
         self._boot, self._address = driver.core.boot, address
+        self.relayed_addresses: Callable[[], Sequence[str]] = lambda: ()
+        """Returns this peer's address at each of its relays."""
         self.report_interval_s = 1.0
         """Interval of progress reports that the syncer last asked for."""
         self._records: list[PeerRecord] = []
@@ -106,7 +108,14 @@ class PeerLocator:
         if self._ctx.may_elect:
             self._report_sightings()
         found = [*directory_or_contacts(self._records, self._book.known), *contact_candidates(self._book.given)]
-        return [(peer, address) for peer, address in found if address != self._address]
+        others: dict[tuple[PeerId | None, str], Candidate] = {}
+        for peer, address in found:
+            if not self._is_own(address):
+                others.setdefault((peer, server_of(address)), (peer, address))  # one dial tries all relays
+        return list(others.values())
+
+    def _is_own(self, address: str) -> bool:
+        return server_of(address) == server_of(self._address)
 
     async def keep_records_current(self, is_connected: Callable[[], bool]) -> None:
         """Keep the records current: often if an election or a reconnection may depend on them, otherwise rarely."""
@@ -151,7 +160,7 @@ class PeerLocator:
         """
         own = self._ctx.identity.peer_id
         for record in self._records:
-            if record.peer != own or record.boot == self._boot or record.address in ("", self._address):
+            if record.peer != own or record.boot == self._boot or not record.address or self._is_own(record.address):
                 continue
             if await try_peer(self._peer_answering(record), LOOKUP_TIMEOUT_S) == own:
                 remedy = f"its folder or {self._ctx.run_dir.root} is a copy; stop one and do not restart it"
@@ -165,7 +174,7 @@ class PeerLocator:
 
     def own_contacts(self) -> Contacts:
         """Return this peer's HTTP and DHT addresses."""
-        return Contacts((self._address,), tuple(self._directory.visible_maddrs))
+        return Contacts((*self.relayed_addresses(), self._address), tuple(self._directory.visible_maddrs))
 
     def contact_updater(self) -> ContactUpdater:
         return ContactUpdater(

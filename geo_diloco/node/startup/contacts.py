@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial, reduce
@@ -24,8 +24,8 @@ from geo_diloco.node.folder.registry import known_folders
 from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.node.search import all_answers, fetch_authority, first_answer, try_peer
 from geo_diloco.runtime.discovery.contacts import Contacts, read_contacts, write_contacts
-from geo_diloco.runtime.net.client import Session, explain_timeout, fetch_contacts, fetch_manifest
-from geo_diloco.runtime.wire.urls import address_from_url, url_from_address
+from geo_diloco.runtime.net.client import Session, explain_timeout, fetch_contacts, fetch_manifest, known_relays
+from geo_diloco.runtime.wire.urls import address_from_url, server_of, url_from_address
 
 ANSWER_S = 20.0
 """The timeout for one contact to return the manifest and a proof."""
@@ -67,7 +67,7 @@ class ContactBook:
     @property
     def known(self) -> Contacts:
         """The contacts from --contact, then the invite's, then the saved ones."""
-        others = tuple(each for each in self._saved.addresses if each != self._own_address)
+        others = tuple(each for each in self._saved.addresses if server_of(each) != server_of(self._own_address))
         return self.given.before(self._invited).before(Contacts(others, self._saved.maddrs))
 
     def origin(self, address: str) -> str:
@@ -213,7 +213,8 @@ class ContactUpdater:
         self._learn((await self._book.read()).maddrs)
         refreshed_at, seen = -REFRESH_EVERY_S, frozenset[str]()
         while True:
-            named = frozenset(self._named())
+            await self._book.read()  # a group's member adds the addresses at new relays
+            named = frozenset(self._at_stated_relays(self._named()))
             if named != seen or loop.time() - refreshed_at > REFRESH_EVERY_S:
                 refreshed_at, seen = loop.time() - random.uniform(0, REFRESH_EVERY_S / 10), named
                 await self.refresh()
@@ -222,13 +223,18 @@ class ContactUpdater:
     async def refresh(self) -> None:
         """Query the syncer and standbys once, and save the addresses of those that answer."""
         own = self._own()
-        named = [each for each in Contacts(tuple(self._named())).addresses if each not in own.addresses]
+        own_servers = set(map(server_of, own.addresses))
+        named = [each for each in Contacts(tuple(self._named())).addresses if server_of(each) not in own_servers]
         live = await all_answers(named[:ASKED_MAX], self._ask)
         maddrs = [maddr for each in (own, *live.values()) for maddr in each.maddrs[:OWN_MADDRS_MAX]]
-        newest = Contacts((*own.addresses, *live), tuple(maddrs))
+        newest = Contacts((*own.addresses, *self._at_stated_relays(live)), tuple(maddrs))
         unverified = reduce(Contacts.before, live.values(), Contacts())
         await self._book.remember(newest, unverified)
         self._learn(self._book.known.maddrs)
+
+    def _at_stated_relays(self, addresses: Iterable[str]) -> list[str]:
+        relays = known_relays(self._session)
+        return [each for address in addresses for each in relays.addresses_of(address)]
 
     async def _ask(self, address: str) -> Contacts | None:
         url = url_from_address(address, peer=self._peer_at(address))

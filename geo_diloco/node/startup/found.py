@@ -30,7 +30,7 @@ from geo_diloco.config import (
 from geo_diloco.errors import BlobError, ConfigError, DigestMismatch, LayoutError, RunDirError
 from geo_diloco.manifest import BUDGET_ASSET, BranchId, Digest, FragmentId, PeerId, RunId, RunManifest, Version
 from geo_diloco.node.addresses.invites import lan_addresses, reachable_maddrs, shareable
-from geo_diloco.node.addresses.settings import bootstraps_of, relay_of
+from geo_diloco.node.addresses.settings import bootstraps_of, relays_of
 from geo_diloco.node.context import NodeContext
 from geo_diloco.node.folder.credentials import write_invite, write_owner_invites
 from geo_diloco.node.folder.founding import default_roots, draft_folder, settle_draft
@@ -151,8 +151,8 @@ def _create_run(manifest: RunManifest, config: PeerConfig, *, quiet: bool) -> No
 
 def _is_exposed(config: PeerConfig) -> bool:
     """Return whether other machines can reach this peer, directly or through a tunnel or a relay."""
-    relay = relay_of(config)
-    return not all(is_loopback(each) for each in (config.host, config.announce, relay and relay.endpoint) if each)
+    relays = [each.endpoint for each in relays_of(config)]
+    return not all(is_loopback(each) for each in (config.host, config.announce, *relays) if each)
 
 
 def _complete_manifest(
@@ -432,15 +432,20 @@ class FounderInfo:
     own_data: str | None = None
 
 
-def write_founder_info(ctx: NodeContext, *, maddrs: Sequence[str], http: str, port: int) -> FounderInfo:
-    """Write a founder's or standby's invite files, and return its invites and addresses."""
+def write_founder_info(
+    ctx: NodeContext, *, maddrs: Sequence[str], http: str, port: int, relayed: Sequence[str] = ()
+) -> FounderInfo:
+    """Write a founder's or standby's invite files, and return its invites and addresses.
+
+    `relayed` has its address at each of its relays.
+    """
     config = ctx.config
     inherited = ctx.invite.bootstrap_urls if ctx.invite else ()
     named = dict.fromkeys((*bootstraps_of(config), *reachable_maddrs(config, port, maddrs), *inherited))
     known = shareable(http, named)
     urls = tuple(each for each in known if is_bootstrap_url(each))[:BOOTSTRAPS_MAX]
     bootstraps = tuple(each for each in known if not is_bootstrap_url(each))[:BOOTSTRAPS_MAX]
-    contacts = Contacts(shareable(http, (http, *config.contacts, *lan_addresses(config, port)))).addresses
+    contacts = Contacts(shareable(http, (http, *relayed, *config.contacts, *lan_addresses(config, port)))).addresses
     contacts = contacts[:CONTACTS_MAX]
     policy = ctx.policy.current
     own = ctx.invite or Invite(run=ctx.run, bootstraps=bootstraps, contacts=contacts, token=ctx.token)

@@ -86,6 +86,7 @@ from geo_diloco.runtime.net.client import (
     fetch_layout,
     fetch_manifest,
     fetch_snapshot,
+    known_relays,
 )
 from geo_diloco.runtime.net.signing import sign_requests
 from geo_diloco.runtime.storage.assets import AssetStore
@@ -98,7 +99,15 @@ from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.runtime.wire.proof import Authority
 from geo_diloco.runtime.wire.signed import Signed, open_snapshot
-from geo_diloco.runtime.wire.urls import address_from_url, is_private, is_relayed, pinned, url_from_address
+from geo_diloco.runtime.wire.urls import (
+    address_from_url,
+    is_private,
+    is_relayed,
+    one_per_server,
+    pinned,
+    server_of,
+    url_from_address,
+)
 
 OVER_S = 10.0
 """How long to search for a run that a folder on this machine records as finished."""
@@ -179,8 +188,9 @@ class JoinContext:
         """Return base URLs from the directory, then from the contacts."""
         mirrors = [record for record in await self.find_records() if SERVES_BLOBS & set(record.roles)]
         urls = urls_of(directory_candidates(mirrors, CANDIDATES_MAX))
-        named = set(map(address_from_url, (*urls, self.url)))
-        urls += [url_from_address(each) for each in (await self.book.read()).addresses if each not in named]
+        named = {server_of(address_from_url(each)) for each in (*urls, self.url)}
+        contacts = one_per_server((await self.book.read()).addresses)
+        urls += [url_from_address(each) for each in contacts if server_of(each) not in named]
         return [url for url in dict.fromkeys([*urls, self.url]) if url]
 
     async def close(self) -> None:
@@ -233,6 +243,7 @@ async def enter(
         invite.run, log, own=run_dir.contacts, given=config.contacts, invited=invite.contacts, own_address=earlier
     )
     join = JoinContext(invite, run_dir, identity, log, directory, transfer_context_for(config, run_dir), book)
+    known_relays(join.session).contacts = lambda: book.known.addresses
     try:
         async with join.until_refused():
             await _find_run_or_its_end(join, serves=serves)
@@ -339,7 +350,7 @@ async def _by_contacts(join: JoinContext) -> tuple[bytes, str]:
             await asyncio.sleep(HEAD_START_S)
         known = await join.book.read()
         directory.learn(known.maddrs)
-        found = await first_introduction(join.session, join.invite.run, known.addresses)
+        found = await first_introduction(join.session, join.invite.run, one_per_server(known.addresses))
         if isinstance(found, Introduction):
             is_silent = directory.silent_since is not None or not directory.can_find
             why = "no bootstrap answers" if is_silent else "the directory lists no reachable peer"

@@ -16,6 +16,7 @@ from geo_diloco.protocol.events import (
     EntryLost,
     EntryStored,
     HandoverAsked,
+    RelayMissed,
     SeatsWithdrawn,
     Sighted,
     StandbyDialled,
@@ -101,6 +102,7 @@ ElectionEvent = (
     | HandoverAsked
     | StandbyDialled
     | SeatsWithdrawn
+    | RelayMissed
     | SyncerGone
     | Disconnected
     | LeaveAsked

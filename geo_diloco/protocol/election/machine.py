@@ -65,6 +65,7 @@ from geo_diloco.protocol.events import (
     EntryLost,
     EntryStored,
     HandoverAsked,
+    RelayMissed,
     SeatsWithdrawn,
     Sighted,
     StandbyDialled,
@@ -364,6 +365,8 @@ class Election:
                     self._tenure.service.on_dialled(event, now)
             case SeatsWithdrawn():
                 self._state.withdrawn = frozenset(event.peers)
+            case RelayMissed():
+                self._state.misses_relay = event.is_missed
             case SyncerGone():
                 self._elector.on_syncer_gone(PeerBoot(event.peer, event.boot), now)
             case Disconnected():

@@ -108,6 +108,7 @@ class RosterPlanner:
             leaving=leaving,
             size_max=rules.electors_wanted,
             one_machine=rules.one_machine,
+            misses_relay=state.misses_relay,
         )
 
     def _acker(self, elector: Elector) -> Acker | None:

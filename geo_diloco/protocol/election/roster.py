@@ -27,6 +27,7 @@ class RosterInputs:
     leaving: frozenset[Elector] = frozenset()
     size_max: int
     one_machine: bool = False
+    misses_relay: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,6 +55,8 @@ def next_roster(inputs: RosterInputs) -> RosterPlan:
     roster, target = inputs.roster, target_roster(inputs)
     if set(roster) == set(target):
         return RosterPlan(None, _summary(inputs, target))
+    if len(target) == 1 and _may_be_cut_off(inputs):
+        return RosterPlan(None, Why.ROSTER_BLOCKED())
     if roster == (inputs.syncer,):
         return RosterPlan(target, Why.ADDING_ELECTORS(tuple(each.peer for each in target[1:])))
     steps: dict[Roster, Reason] = {}
@@ -73,6 +76,13 @@ def next_roster(inputs: RosterInputs) -> RosterPlan:
     servers = inputs.online - set(inputs.learners)
     best = max(possible, key=lambda step: (_spare_votes(step, servers), _spare_votes(step, inputs.online)))
     return RosterPlan(best, steps[best])
+
+
+def _may_be_cut_off(inputs: RosterInputs) -> bool:
+    """Return whether an elector that has not asked to leave may be missing only because a relay is."""
+    present = {inputs.syncer, *inputs.standbys, *inputs.learners}
+    is_leaving = not inputs.leaving.isdisjoint(inputs.roster)
+    return inputs.misses_relay and not is_leaving and not present.issuperset(inputs.roster)
 
 
 def _spare_votes(roster: Roster, voters: frozenset[Elector]) -> int:

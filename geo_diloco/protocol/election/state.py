@@ -154,6 +154,8 @@ class ElectionState:
         self.departure: Departure | None = None
         self.withdrawn: frozenset[PeerId] = frozenset()
         """Peers whose access to the run is revoked or is about to end."""
+        self.misses_relay = False
+        """Whether other peers may be silent or unreachable only because a relay is down."""
         self.heard_at: dict[PeerId, MonoMs] = {}
         """When each elector last sent this process a ballot, across terms."""
         self._needs: dict[PeerId, tuple[tuple[Head, ...], MonoMs]] = {}

@@ -36,8 +36,10 @@ from geo_diloco.runtime.net.connector import (
     PlainServerError,
 )
 from geo_diloco.runtime.net.relay import RelayRefusedError
+from geo_diloco.runtime.net.relay_choice import KnownRelays
 from geo_diloco.runtime.net.sockets import READ_BYTES, bytes_acked, socket_factory
 from geo_diloco.runtime.wire.group import CHECK_IN_PATH, MESSAGE_BYTES_MAX
+from geo_diloco.runtime.wire.relay_list import RELAY_LIST_BYTES_MAX
 from geo_diloco.runtime.wire.releases import THIS_RELEASE
 from geo_diloco.runtime.wire.signed import LINE_BYTES_MAX, Signed
 from geo_diloco.runtime.wire.status import RunStatus
@@ -126,6 +128,15 @@ def make_session(
 def set_authorizer(session: Session, authorizer: Authorizer) -> None:
     """Call `authorizer` for every request, after the server is verified and before anything is sent."""
     cast(PeerConnector, session.connector).authorizer = authorizer
+
+
+def known_relays(session: Session) -> KnownRelays:
+    return cast(PeerConnector, session.connector).relays
+
+
+def share_relays(session: Session, relays: KnownRelays) -> None:
+    """Let a new session use what another has learnt."""
+    cast(PeerConnector, session.connector).relays = relays
 
 
 def add_middleware(session: Session, middleware: aiohttp.ClientMiddlewareType) -> None:
@@ -476,11 +487,19 @@ async def post_samples(session: Session, base_url: str, answers: dict[str, Any])
 
 async def post_check_in(session: Session, base_url: str, check_in: bytes) -> bytes:
     """Send a member's signed check-in to its group's owner, and return the unverified answer."""
-    url = f"{base_url}{CHECK_IN_PATH}"
-    async with translate_http_errors(url), Deadline(STALL_S) as deadline, session.post(url, data=check_in) as response:
+    return await _post(session, f"{base_url}{CHECK_IN_PATH}", check_in, MESSAGE_BYTES_MAX)
+
+
+async def exchange_relay_list(session: Session, base_url: str, signed: bytes) -> bytes:
+    """Offer the owner's list of relays, and return the peer's, unverified. Either may be empty."""
+    return await _post(session, f"{base_url}/v1/relays", signed, RELAY_LIST_BYTES_MAX)
+
+
+async def _post(session: Session, url: str, body: bytes, bytes_max: int) -> bytes:
+    async with translate_http_errors(url), Deadline(STALL_S) as deadline, session.post(url, data=body) as response:
         deadline.touch()
         await raise_for_status(response)
-        return await read_bounded(response, MESSAGE_BYTES_MAX, deadline)
+        return await read_bounded(response, bytes_max, deadline)
 
 
 async def fetch_status(session: Session, base_url: str, *, counters: ByteCounters | None = None) -> dict[str, Any]:

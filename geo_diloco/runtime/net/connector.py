@@ -5,6 +5,7 @@ pool's key, so a connection is reused only for the same pin. The connector also 
 allows, and keeps no more idle connections than that.
 
 A URL with a route leads through a relay, unless the relay names a local address at which the same key answers.
+`relay_choice.py` decides which relay that is.
 """
 
 from __future__ import annotations
@@ -16,8 +17,8 @@ import ssl
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from functools import cache
-from typing import Any, cast
+from functools import cache, partial
+from typing import Any, TypeVar, cast
 
 import aiohttp
 from aiohttp.client_proto import ResponseHandler
@@ -28,9 +29,11 @@ from yarl import URL
 from geo_diloco.common.proxies import ConnectError, TunnelConnector
 from geo_diloco.manifest import PeerId
 from geo_diloco.runtime.net.relay import is_dialable, request_circuit, translate_relay_errors
+from geo_diloco.runtime.net.relay_choice import RELAYS_HEADER, KnownRelays
+from geo_diloco.runtime.net.relay_watch import RelayWatch
 from geo_diloco.runtime.net.tls import HANDSHAKE_S, PlainTextError, TlsTransport, peer_of
 from geo_diloco.runtime.wire.releases import RELEASE_WITHOUT_TLS, THIS_RELEASE, incompatibility
-from geo_diloco.runtime.wire.urls import ANY_PEER, split_route
+from geo_diloco.runtime.wire.urls import ANY_PEER, host_port, route_of, split_route
 from geo_diloco.system.local_socket import server_socket_address, socket_name
 
 STREAMS_HEADER = "X-Streams-Max"
@@ -50,6 +53,7 @@ STALLED_REMEDY = (
 
 ServerKey = tuple[str | None, int | None, str]
 """A server's host and port, and its route if they are a relay's."""
+_Key = TypeVar("_Key")
 
 Authorizer = Callable[[aiohttp.ClientRequest, str], None]
 """Adds headers to a request, given the verified server: a peer id, a reverse proxy's origin, or "" without TLS."""
@@ -75,8 +79,11 @@ class PeerResponse(aiohttp.ClientResponse):
 
     async def start(self, connection: Connection) -> aiohttp.ClientResponse:
         await super().start(connection)
+        connector = cast(PeerConnector, connection._connector)
         if re.fullmatch(r"[1-9][0-9]{0,3}", streams := self.headers.get(STREAMS_HEADER, "")):
-            cast(PeerConnector, connection._connector).allow_streams(connection._key, int(streams))
+            connector.allow_streams(connection._key, int(streams))
+        if self.peer is not None and RELAYS_HEADER in self.headers:
+            connector.relays.take_statement(route_of(self.peer), self.headers[RELAYS_HEADER])
         return self
 
 
@@ -122,9 +129,15 @@ class PeerConnector(TunnelConnector):
     def __init__(self, **options: Any) -> None:
         super().__init__(**options)
         self._streams: dict[ServerKey, int] = {}
-        self._local: dict[ServerKey, str] = {}
-        """The local addresses at which relayed peers have answered."""
-        self._relayed_until: dict[ServerKey, float] = {}
+        self._local: dict[str, str] = {}
+        """The local addresses at which relayed peers have answered, by route."""
+        self._relayed_until: dict[str, float] = {}
+        self.relays = KnownRelays()
+        self._watch = RelayWatch(lambda: self.relays.endpoints(), lambda endpoint: self.relays.give_up(endpoint))
+
+    async def close(self, **options: Any) -> None:
+        await super().close(**options)
+        await self._watch.close()
 
     def allow_streams(self, key: ConnectionKey, streams: int) -> None:
         _remember(self._streams, _server_of(key), streams)
@@ -161,7 +174,10 @@ class PeerConnector(TunnelConnector):
         timeout: aiohttp.ClientTimeout,  # noqa: ASYNC109
     ) -> ResponseHandler:
         if req.url.scheme == "http":
-            return await super()._create_connection(req, traces, timeout)
+            handler = await super()._create_connection(req, traces, timeout)
+            if handler.transport is not None and _endpoint_of(req.url) in self.relays.stated():  # its cache
+                self._watch.add(_endpoint_of(req.url), handler.transport)
+            return handler
         request = cast(PeerRequest, req)
         if request.route:
             return await self._connect_relayed(request, timeout)
@@ -184,39 +200,51 @@ class PeerConnector(TunnelConnector):
         """Open and close a connection to a peer without a handshake, so that only small packets are needed."""
         url = URL(base_url)
         route, _ = split_route(url.raw_path)
-        opened = await self._open_circuit(url, route, timeout) if route else await self.open_handler(url, timeout)
+        if route:
+            opened = await self._open_circuit(_endpoint_of(url), route, timeout)
+        else:
+            opened = await self.open_handler(url, timeout)
         cast(ResponseHandler, opened).close()
 
     async def _connect_relayed(self, request: PeerRequest, timeout: aiohttp.ClientTimeout) -> ResponseHandler:  # noqa: ASYNC109
-        server = _server_of(request.connection_key)
-        known = self._local.get(server)
+        known = self._local.get(request.route)
         if known and (direct := await self._connect_locally(request, known)) is not None:
             return direct
-        prefers_direct = time.monotonic() >= self._relayed_until.get(server, 0.0)
-        opened = await self._open_circuit(request.url, request.route, timeout, prefers_direct=prefers_direct)
+        attempt = partial(self._connect_through, request, timeout, known)
+        return await self.relays.connect(f"{_endpoint_of(request.url)}/{request.route}", attempt, ResponseHandler.close)
+
+    async def _connect_through(
+        self,
+        request: PeerRequest,
+        timeout: aiohttp.ClientTimeout,  # noqa: ASYNC109
+        failed_local: str | None,
+        endpoint: str,
+    ) -> ResponseHandler:
+        route = request.route
+        prefers_direct = time.monotonic() >= self._relayed_until.get(route, 0.0)
+        opened = await self._open_circuit(endpoint, route, timeout, prefers_direct=prefers_direct)
         if isinstance(opened, str):
-            if opened != known and (direct := await self._connect_locally(request, opened)) is not None:
+            if opened != failed_local and (direct := await self._connect_locally(request, opened)) is not None:
                 return direct
-            _remember(self._relayed_until, server, time.monotonic() + DIRECT_RETRY_S)
-            opened = await self._open_circuit(request.url, request.route, timeout)
+            _remember(self._relayed_until, route, time.monotonic() + DIRECT_RETRY_S)
+            opened = await self._open_circuit(endpoint, route, timeout)
         return await _secure(cast(ResponseHandler, opened), request, _pinning_context())
 
     async def _connect_locally(self, request: PeerRequest, address: str) -> ResponseHandler | None:
         """Return None on failure. Compare with None, because a handler without queued responses is false."""
-        server = _server_of(request.connection_key)
         if is_dialable(address):
             with suppress(OSError, ConnectError):
                 async with asyncio.timeout(DIRECT_S):
                     handler = await self.open_handler(URL(f"http://{address}"), DIRECT_CONNECT)
                     await _secure(handler, request, _pinning_context())
-                _remember(self._local, server, address)
+                _remember(self._local, request.route, address)
                 return handler
-        self._local.pop(server, None)
+        self._local.pop(request.route, None)
         return None
 
     async def _open_circuit(
         self,
-        url: URL,
+        endpoint: str,
         route: str,
         timeout: aiohttp.ClientTimeout,  # noqa: ASYNC109
         *,
@@ -224,9 +252,10 @@ class PeerConnector(TunnelConnector):
     ) -> ResponseHandler | str:
         """Return a connection to the peer through the relay, or the peer's local address if the relay names it."""
         with translate_relay_errors():
-            handler = await self.open_handler(url, timeout)
+            handler = await self.open_handler(URL(f"http://{endpoint}"), timeout)
             if (transport := handler.transport) is None:
                 raise EOFError("the connection was closed")
+            self._watch.add(endpoint, transport)
             try:
                 local = await request_circuit(transport, route, prefers_direct=prefers_direct)
             except BaseException:
@@ -242,7 +271,11 @@ def _server_of(key: ConnectionKey) -> ServerKey:
     return key.host, key.port, (key.server_hostname or "").rpartition("/")[2]
 
 
-def _remember(table: dict[ServerKey, Any], server: ServerKey, value: object) -> None:
+def _endpoint_of(url: URL) -> str:
+    return host_port(url.raw_host or "", url.port or 0)
+
+
+def _remember(table: dict[_Key, Any], server: _Key, value: object) -> None:
     table.pop(server, None)
     table[server] = value
     if len(table) > SERVERS_MAX:

@@ -26,8 +26,16 @@ from geo_diloco.protocol.access import Rights
 from geo_diloco.protocol.ballots import Vote
 from geo_diloco.protocol.messages import DeltaReport, Envelope
 from geo_diloco.runtime.net.access import AccessControl, AccessDenied, Recheck
-from geo_diloco.runtime.net.client import CONNECT_S, ByteCounters, Session, make_session, translate_http_errors
+from geo_diloco.runtime.net.client import (
+    CONNECT_S,
+    ByteCounters,
+    Session,
+    make_session,
+    share_relays,
+    translate_http_errors,
+)
 from geo_diloco.runtime.net.limits import RateLimit, RequestQueue
+from geo_diloco.runtime.net.relay_choice import KnownRelays
 from geo_diloco.runtime.net.signing import CredentialRefused, sign_requests
 from geo_diloco.runtime.net.tls import peer_of
 from geo_diloco.runtime.wire.credentials import Credential
@@ -438,10 +446,19 @@ async def connect_control(
             await _close(socket)
 
 
-async def check_peer_at(base_url: str, run: RunId, expected: PeerId, *, access: AccessControl | None = None) -> None:
+async def check_peer_at(
+    base_url: str,
+    run: RunId,
+    expected: PeerId,
+    *,
+    access: AccessControl | None = None,
+    relays: KnownRelays | None = None,
+) -> None:
     """Check that a peer accepts a new connection at this URL. Raises as `connect_control` does."""
     own_nonce = new_nonce_half()
     async with make_session() as session:
+        if relays is not None:
+            share_relays(session, relays)
         if access is not None:
             sign_requests(session, access.own)
         socket = await _dial(session, pinned(base_url, expected), own_nonce)

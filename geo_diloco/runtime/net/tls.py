@@ -106,6 +106,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         self._failure: ssl.SSLError | None = None
         self._is_paused = self._is_batching = self._is_mid_message = False
         self.speed = SendingSpeed()
+        self.received_at = time.monotonic()
         raw.set_protocol(self)
         if not is_server:
             self.data_received(b"")  # sends the ClientHello
@@ -113,6 +114,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
     # ---- called by the raw transport
 
     def data_received(self, data: bytes) -> None:
+        self.received_at = time.monotonic()
         records: list[bytes] = []
         is_open = True
         try:

@@ -9,15 +9,15 @@ from __future__ import annotations
 import asyncio
 import errno
 import json
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import aclosing, suppress
+from functools import partial
 from typing import Any, Protocol
 
 from aiohttp import web
 from aiohttp.typedefs import Handler
 
 from geo_diloco.common.description import DESCRIPTION_BYTES_MAX, Description, description_bytes, parse_description
-from geo_diloco.common.proxies import ConnectError
 from geo_diloco.common.relay_address import RelayAddress
 from geo_diloco.errors import ConfigError, RefusedError, RemoteProtocolError, TransferError
 from geo_diloco.manifest import PeerId, RunId
@@ -49,6 +49,7 @@ from geo_diloco.runtime.net.limits import (
     connections_max,
     network_of,
 )
+from geo_diloco.runtime.net.relay_choice import RELAYS_HEADER
 from geo_diloco.runtime.net.sockets import READ_BYTES, prepare
 from geo_diloco.runtime.net.tls import TlsAcceptor
 from geo_diloco.runtime.net.versions import VersionGate, client_release
@@ -57,6 +58,7 @@ from geo_diloco.runtime.server.blobs import BlobPort, BlobRoutes
 from geo_diloco.runtime.server.cache import CacheSupplier
 from geo_diloco.runtime.server.listener import close_listener, open_listener
 from geo_diloco.runtime.server.queue import TransferQueue
+from geo_diloco.runtime.server.registrations import OnChange, Registrations
 from geo_diloco.runtime.server.relayed import Registration
 from geo_diloco.runtime.server.responses import (
     METER,
@@ -74,6 +76,7 @@ from geo_diloco.runtime.transfer.context import BandwidthLimits
 from geo_diloco.runtime.wire.authorization import Principal
 from geo_diloco.runtime.wire.cache import CacheKey
 from geo_diloco.runtime.wire.identity import Identity
+from geo_diloco.runtime.wire.relay_list import RELAY_LIST_BYTES_MAX
 from geo_diloco.runtime.wire.samples import SAMPLE_BYTES_MAX, LearnerSample, Sample
 from geo_diloco.runtime.wire.signed import MESSAGE_LINE_BYTES_MAX, ORDER_BYTES_MAX, Order, Signed, open_order
 from geo_diloco.runtime.wire.status import RelayInfo
@@ -192,7 +195,9 @@ class HttpServer:
         self._runner: web.AppRunner | None = None
         self._listener: asyncio.Server | None = None
         self._bound: tuple[str, int] | None = None
-        self._registration: Registration | None = None
+        self.relays: Registrations | None = None
+        self.exchange_relays: Callable[[bytes], bytes] = lambda signed: b""
+        """Takes a client's signed list of relays, and returns the newest. May raise RemoteProtocolError."""
         self._supplier: CacheSupplier | None = None
         self._offered_under = self._access.policy.current
         """The newest access policy that the relay's cache follows."""
@@ -206,6 +211,7 @@ class HttpServer:
             middlewares=[self._mark_busy, refusals, self.versions.middleware, self.auth.middleware, self._throttle]
         )
         app.on_response_prepare.append(self._state_streams)
+        app.on_response_prepare.append(self._state_relays)
         for method, path, handler in (
             ("GET", "/v1/run", self._run),
             ("GET", "/v1/layout", self._layout),
@@ -218,6 +224,7 @@ class HttpServer:
             ("GET", "/v1/description", self._description),
             ("POST", "/v1/description", self._description),
             ("POST", "/v1/samples", self._samples),
+            ("POST", "/v1/relays", self._relay_list),
             ("GET", "/v1/control", self._control),
             ("GET", "/v1/order", self._order_nonce),
             ("POST", "/v1/order", self._order),
@@ -254,22 +261,30 @@ class HttpServer:
         return SOCKET_PORT if self._bound is None else self._bound[1]
 
     async def register(
-        self, relay: RelayAddress, on_change: Callable[[ConnectError | None], None] = lambda failure: None
-    ) -> None:
-        """Accept connections through a relay too. Call it after `start`. See `Registration.start` for the errors."""
+        self,
+        *relays: RelayAddress,
+        retired: Sequence[RelayAddress] = (),
+        on_change: OnChange = lambda endpoint, failure: None,
+    ) -> Registrations:
+        """Accept connections through relays too. Call it once, after `start`. Raises as `Registrations.start` does."""
         assert self._listener is not None
-        self._supplier = CacheSupplier(relay, self._bandwidth, self.counters)
+        supplier = self._supplier = CacheSupplier(self._bandwidth, self.counters)
         self._access.policy.listeners.append(self._policy_changed)
-        self._registration = Registration(
-            relay,
-            self._identity,
-            self._port.run,
-            listening=self._bound,
-            congestion=self._bandwidth.controls,
-            receive_bytes=self._bandwidth.receive_bytes,
-            on_wanted=self._supplier.supply,
-        )
-        await self._registration.start(self._limiter.make_protocol, on_change)
+
+        def registration_at(relay: RelayAddress) -> Registration:
+            return Registration(
+                relay,
+                self._identity,
+                self._port.run,
+                listening=self._bound,
+                congestion=self._bandwidth.controls,
+                receive_bytes=self._bandwidth.receive_bytes,
+                on_wanted=partial(supplier.supply, relay),
+            )
+
+        self.relays = Registrations(registration_at, self._limiter.make_protocol, on_change)
+        await self.relays.start(relays, retired)
+        return self.relays
 
     def _policy_changed(self) -> None:
         earlier, self._offered_under = self._offered_under, self._access.policy.current
@@ -277,19 +292,19 @@ class HttpServer:
             self._supplier.withdraw_offers()
 
     def _offer(self, ref: BlobRef, store: BlobStore) -> CacheKey | None:
-        if self._supplier is None or self._registration is None or not self._registration.has_cache:
+        if self._supplier is None or self.relays is None or not self.relays.has_cache:
             return None
         return self._supplier.offer(ref, store)
 
     def relay_status(self) -> RelayInfo | None:
-        if self._registration is None:
+        if self.relays is None:
             return None
-        return self._registration.status([peer for peer, link in self._links.items() if link.is_relayed])
+        return self.relays.status([peer for peer, link in self._links.items() if link.is_relayed])
 
     async def stop(self) -> None:
         """Stop listening, then flush and close every control connection."""
-        if self._registration is not None:
-            await self._registration.stop()
+        if self.relays is not None:
+            await self.relays.stop()
         if self._supplier is not None:
             with suppress(ValueError):  # already stopped
                 self._access.policy.listeners.remove(self._policy_changed)
@@ -312,6 +327,10 @@ class HttpServer:
     async def _state_streams(self, request: web.Request, response: web.StreamResponse) -> None:
         if (meter := request.get(METER)) is not None:
             response.headers[STREAMS_HEADER] = str(self._queue.streams_allowed(meter.requester))
+
+    async def _state_relays(self, request: web.Request, response: web.StreamResponse) -> None:
+        if self.relays is not None and METER in request:
+            response.headers[RELAYS_HEADER] = ",".join(self.relays.endpoints)
 
     @web.middleware
     async def _throttle(self, request: web.Request, handler: Handler) -> web.StreamResponse:
@@ -398,6 +417,14 @@ class HttpServer:
         rights = rights_of(request)
         self._port.sampled(answers, None if rights is None else rights.peer)
         return await self._respond(request, b"", "text/plain")
+
+    async def _relay_list(self, request: web.Request) -> web.StreamResponse:
+        offered = await _read_all(request, "a list of relays", RELAY_LIST_BYTES_MAX)
+        try:
+            newest = self.exchange_relays(offered)
+        except RemoteProtocolError as exc:
+            raise Refusal(400, "malformed", exc.detail) from exc
+        return await self._respond(request, newest, "application/octet-stream")
 
     async def _respond(self, request: web.Request, body: bytes, content_type: str) -> web.StreamResponse:
         self.counters.control_out += len(body)

@@ -1,4 +1,4 @@
-"""Fill the cache of this server's relay: give clients the keys of blobs, and send the pieces that it asks for."""
+"""Fill the caches of this server's relays: give clients the keys of blobs, and send the pieces that they ask for."""
 
 from __future__ import annotations
 
@@ -37,8 +37,7 @@ KEEP_ALIVE_S = 5.0
 class CacheSupplier:
     """Use it from the event loop's thread only."""
 
-    def __init__(self, relay: RelayAddress, bandwidth: BandwidthLimits, counters: ByteCounters) -> None:
-        self._relay = relay
+    def __init__(self, bandwidth: BandwidthLimits, counters: ByteCounters) -> None:
         self._bandwidth = bandwidth
         self._counters = counters
         self._secret = secrets.token_bytes(KEY_BYTES)
@@ -60,10 +59,10 @@ class CacheSupplier:
         self._secret = secrets.token_bytes(KEY_BYTES)
         self._offers.clear()
 
-    def supply(self, wanted: Wanted) -> None:
+    def supply(self, relay: RelayAddress, wanted: Wanted) -> None:
         """Send a piece in the background. The relay gives up by itself on one that does not come."""
         if wanted.name in self._offers and len(self._uploads) < UPLOADS_MAX:
-            upload = asyncio.create_task(self._upload(wanted, *self._offers[wanted.name]), name="cached piece")
+            upload = asyncio.create_task(self._upload(relay, wanted, *self._offers[wanted.name]), name="cached piece")
             self._uploads.add(upload)
             upload.add_done_callback(self._uploads.discard)
 
@@ -73,19 +72,21 @@ class CacheSupplier:
         await asyncio.gather(*self._uploads, return_exceptions=True)
         await self._session.close()
 
-    async def _upload(self, wanted: Wanted, key: CacheKey, ref: BlobRef, store: BlobStore) -> None:
-        url = f"{self._relay.bootstrap_url}/v1/cache/{wanted.ticket}"
+    async def _upload(self, relay: RelayAddress, wanted: Wanted, key: CacheKey, ref: BlobRef, store: BlobStore) -> None:
+        url = f"{relay.bootstrap_url}/v1/cache/{wanted.ticket}"
         with suppress(BlobError, TransferError):  # its readers then come to this server, which explains any failure
             data = await asyncio.to_thread(lambda: key.encrypt(wanted.piece, store.read_piece(ref, wanted.piece)))
             deadline = Deadline(STALL_S)
-            body = Body(self._chunks(ref, memoryview(data), deadline), len(data), deadline)
+            body = Body(self._chunks(relay, ref, memoryview(data), deadline), len(data), deadline)
             async with translate_http_errors(url), deadline, self._session.put(url, data=body) as response:
                 await raise_for_status(response)
 
-    async def _chunks(self, ref: BlobRef, data: memoryview, deadline: Deadline) -> AsyncIterator[memoryview]:
+    async def _chunks(
+        self, relay: RelayAddress, ref: BlobRef, data: memoryview, deadline: Deadline
+    ) -> AsyncIterator[memoryview]:
         up = self._bandwidth.up
         registry = self._bandwidth.registry
-        progress = registry.served(f"blob {ref.digest[:12]}", "up", ref.size, self._relay.endpoint)
+        progress = registry.served(f"blob {ref.digest[:12]}", "up", ref.size, relay.endpoint)
         while data:
             chunk = data[: up.portion(CHUNK_BYTES)]
             data = data[len(chunk) :]
@@ -93,4 +94,4 @@ class CacheSupplier:
             yield chunk
             deadline.touch()
             self._counters.blob_out += len(chunk)
-            registry.moved(progress, len(chunk), self._relay.endpoint)
+            registry.moved(progress, len(chunk), relay.endpoint)

@@ -1,18 +1,18 @@
-"""Serve a group's one route, on a port or through a relay."""
+"""Serve a group's one route, on a port or through relays."""
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 
 from aiohttp import web
 
-from geo_diloco.common.proxies import ConnectError
 from geo_diloco.common.relay_address import RelayAddress
 from geo_diloco.errors import ConfigError, RemoteProtocolError
 from geo_diloco.runtime.net.limits import ConnectionLimiter, address_of, network_of
 from geo_diloco.runtime.net.tls import TlsAcceptor
 from geo_diloco.runtime.server.listener import open_listener
+from geo_diloco.runtime.server.registrations import OnChange, Registrations
 from geo_diloco.runtime.server.relayed import Registration
 from geo_diloco.runtime.server.responses import Refusal, read_body, refusals, server_logger
 from geo_diloco.runtime.wire.group import CHECK_IN_PATH, MESSAGE_BYTES_MAX, Announcement, CheckIn
@@ -26,10 +26,11 @@ IDLE_S = 15.0
 async def serving_group(
     owner: Identity,
     answer: Callable[[CheckIn], Announcement],
-    place: RelayAddress | int,
-    on_relay: Callable[[ConnectError | None], None],
-) -> AsyncIterator[None]:
-    """Answer verified check-ins at a relay or a port. `on_relay` is as in `Registration.start`. Raises UserError."""
+    place: Sequence[RelayAddress] | int,
+    on_relay: OnChange,
+    retired: Sequence[RelayAddress] = (),
+) -> AsyncIterator[Registrations | None]:
+    """Answer verified check-ins at relays or at a port, and yield the registrations. Raises UserError."""
 
     async def check_in(request: web.Request) -> web.Response:
         with limiter.serving(request.protocol, network_of(address_of(request.transport))):
@@ -53,17 +54,19 @@ async def serving_group(
         acceptor = TlsAcceptor(runner.server, owner)
         stack.callback(acceptor.close)
         limiter = ConnectionLimiter(acceptor, limit=CONNECTIONS_MAX)
-        if isinstance(place, RelayAddress):
-            registration = Registration(place, owner, owner.peer_id[:40])
-            stack.push_async_callback(registration.stop)
-            await registration.start(limiter.make_protocol, on_relay)
-        else:
+        if isinstance(place, int):
             try:
                 listener = await open_listener(limiter.make_protocol, "0.0.0.0", place)
             except OSError as exc:
                 raise port_error(place, exc) from exc
             stack.callback(listener.close)
-        yield
+            yield None
+        else:
+            run = owner.peer_id[:40]
+            registrations = Registrations(lambda each: Registration(each, owner, run), limiter.make_protocol, on_relay)
+            stack.push_async_callback(registrations.stop)
+            await registrations.start(place, retired)
+            yield registrations
 
 
 def port_error(port: int, failure: OSError) -> ConfigError:

@@ -88,7 +88,10 @@ class Registration:
         """`listening` is the host and port of this peer's own listener, which its neighbours dial directly."""
         self.has_cache = False
         """Whether the relay had a cache at the last registration."""
+        self.on_circuit: Callable[[asyncio.Transport], None] = lambda raw: None
+        """Gets each connection that is opened for a client."""
         self._on_wanted = on_wanted
+        self._is_cancelled = False
         self._relay = relay
         self._identity = identity
         self._run = run
@@ -110,19 +113,45 @@ class Registration:
         A relay that does not answer is no error. Raises ConfigError if it refuses this peer for good, and RunDirError
         if another process has this peer's identity.
         """
-        self._make_protocol = make_protocol
         self._on_change = on_change
         self._channel = await self._register_first()
-        self._task = asyncio.create_task(self._stay_registered(), name="relay")
+        self.begin(make_protocol, on_change)
 
-    async def stop(self) -> None:
+    def begin(
+        self, make_protocol: Callable[[], asyncio.Protocol], on_change: Callable[[ConnectError | None], None]
+    ) -> None:
+        """Like `start`, but without waiting for the first attempt. A refusal is then a failure like any other."""
+        self._make_protocol = make_protocol
+        self._on_change = on_change
+        if self._is_cancelled:
+            self.cancel()
+        else:
+            self._task = asyncio.create_task(self._stay_registered(), name="relay")
+
+    @property
+    def is_registered(self) -> bool:
+        return self._channel is not None
+
+    @property
+    def failure(self) -> ConnectError | None:
+        """Why the last attempt has failed or the registration has ended, until the next succeeds."""
+        return self._failure
+
+    def cancel(self) -> None:
         """Leave the relay. Connections that are open stay open."""
-        tasks = [*self._dials, *([self._task] if self._task else [])]
-        for task in tasks:
+        self._is_cancelled = True
+        for task in self._tasks():
             task.cancel()
         if self._channel is not None:
             self._channel.transport.abort()
-        await asyncio.gather(*tasks, return_exceptions=True)
+
+    async def stop(self) -> None:
+        """Cancel, and wait until that is done."""
+        self.cancel()
+        await asyncio.gather(*self._tasks(), return_exceptions=True)
+
+    def _tasks(self) -> list[asyncio.Task[None]]:
+        return [*self._dials, *([self._task] if self._task else [])]
 
     async def _register_first(self) -> RelayChannel | None:
         """An earlier process whose machine crashed holds the route until the relay notices its silence."""
@@ -225,6 +254,7 @@ class Registration:
         with suppress(ConnectError), translate_relay_errors():  # the client gets the relay's refusal
             async with asyncio.timeout(ACCEPT_S):
                 raw = await self._dial()
+            self.on_circuit(raw)
             raw.write(Accept(ticket=incoming.ticket).to_line())
             protocol = self._make_protocol()
             raw.set_protocol(protocol)

@@ -11,6 +11,7 @@ from geo_diloco.protocol.messages import BlobRef
 from geo_diloco.runtime.net.client import (
     Deadline,
     TransferRefused,
+    known_relays,
     raise_for_status,
     read_bounded,
     translate_http_errors,
@@ -19,7 +20,7 @@ from geo_diloco.runtime.storage.pieces import PIECE_DIGEST_BYTES, num_pieces, pi
 from geo_diloco.runtime.storage.store import BlobStore
 from geo_diloco.runtime.transfer.context import CACHED_PIECES_MAX, TransferContext, TransferProgress, blob_name
 from geo_diloco.runtime.wire.cache import CACHE_KEY_BYTES, TAG_BYTES, CacheKey
-from geo_diloco.runtime.wire.urls import address_from_url, is_relayed
+from geo_diloco.runtime.wire.urls import address_from_url, is_relayed, split_relayed
 
 CACHED_BYTES_MIN = 4 << 10
 """A smaller blob takes less of the server's uplink than its key and the further requests would."""
@@ -41,23 +42,29 @@ async def fetch_cached(
     address = address_from_url(server_url)
     if ref.size < CACHED_BYTES_MIN or not is_relayed(address):
         return False
-    endpoint, _, route = address.partition("/")
-    cache_url = f"http://{endpoint}/v1/cache/{route}"
+    cache_url = _cache_url(transfers, server_url)
     if transfers.routes.is_backed_off(cache_url) or transfers.routes.is_backed_off(server_url):
         return False
     registry = transfers.bandwidth.registry
     progress = registry.begin(what or blob_name(ref), "down", ref.size)
     download = _CachedDownload(transfers, ref, store, stall_s, progress)
     try:
-        await download.run(server_url, cache_url)
+        await download.run(server_url)
     except (TransferError, RemoteProtocolError, BlobError) as exc:
         if download.has_key or isinstance(exc, TransferRefused):  # otherwise the server failed, not the cache
-            transfers.routes.failed(cache_url)
+            transfers.routes.failed(_cache_url(transfers, server_url))
     else:
         transfers.routes.to(cache_url).backoff.reset()
     finally:
         registry.end(progress)
     return True
+
+
+def _cache_url(transfers: TransferContext, server_url: str) -> str:
+    """Return the server's part of the cache at the relay through which it is reached now."""
+    address = address_from_url(server_url)
+    endpoint = known_relays(transfers.session).in_use(address)
+    return f"http://{endpoint}/v1/cache/{split_relayed(address)[1]}"
 
 
 class _CachedDownload:
@@ -71,21 +78,22 @@ class _CachedDownload:
         self._progress = progress
         self.has_key = False
 
-    async def run(self, server_url: str, cache_url: str) -> None:
+    async def run(self, server_url: str) -> None:
         """Raises TransferError, RemoteProtocolError or BlobError."""
         is_large = self._ref.size >= LARGE_BYTES
         for pause_s in LARGE_PAUSES_S if is_large else PAUSES_S:
             try:
-                return await self._attempt(server_url, cache_url)
+                return await self._attempt(server_url)
             except TransferError as exc:
                 if not self.has_key and (isinstance(exc, TransferRefused) or not is_large):
                     raise
             await asyncio.sleep(pause_s)
-        await self._attempt(server_url, cache_url)
+        await self._attempt(server_url)
 
-    async def _attempt(self, server_url: str, cache_url: str) -> None:
+    async def _attempt(self, server_url: str) -> None:
         key = await self._fetch_key(server_url)
         self.has_key = True
+        cache_url = _cache_url(self._transfers, server_url)
         held = (await asyncio.to_thread(self._store.status, self._ref)).held
         missing = deque(i for i in range(num_pieces(self._ref.size)) if i not in held)
         self._progress.done = sum(piece_size(self._ref.size, i) for i in held)

@@ -41,6 +41,7 @@ _Key = Annotated[str, Field(pattern=r"^[0-9a-f]{64}$")]
 _Nonce = Annotated[str, Field(pattern=r"^[0-9a-f]{32}$")]
 _Run = Annotated[str, Field(pattern=r"^([0-9a-f]{40})?$")]
 _Address = Annotated[str, AfterValidator(_checked_address)]
+_Contacts = Annotated[list[_Address], Field(max_length=2 * CONTACTS_MAX)]
 _Invite = Annotated[str, Field(max_length=LENGTH_MAX, repr=False)]
 _Word = Annotated[str, Field(pattern=r"^[a-z_]{1,32}$")]
 _Label = Annotated[str, Field(max_length=100)]
@@ -170,6 +171,8 @@ class CheckIn(_GroupMessage):
     """Whether its standby needs no relay from the owner."""
     kept: Annotated[dict[_Run, bool], Field(max_length=AWAITED_MAX)] = {}
     """The runs whose state it holds as a standby, and whether each has finished."""
+    contacts: _Contacts = []
+    """The owner's addresses that it knows."""
 
     @property
     def signer(self) -> str:
@@ -193,7 +196,11 @@ class Announcement(_GroupMessage):
     is_trusted: bool = False
     standby_invite: _Invite = ""
     relay: _Invite = ""
-    """The group's relay, with its secret. Only a trusted member gets it, and a standby invite."""
+    """One of `relays` that works, for a member with 0.13.0."""
+    relays: _Invite = ""
+    """The group's relays with their secrets, as in the setting `relay`. Only a trusted member gets them."""
+    contacts: _Contacts = []
+    """The owner's addresses, which name the group's relays."""
     standbys: Annotated[list[_Address], Field(max_length=STANDBYS_MAX)] = []
     """Where the run may be served while the owner is away."""
     ongoing: _Run = ""

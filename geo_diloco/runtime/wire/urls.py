@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import ipaddress
 import re
+from collections.abc import Iterable, Sequence
 from urllib.parse import quote, urlsplit
 
 from geo_diloco.errors import RemoteProtocolError
@@ -45,6 +46,37 @@ def route_of(peer: str) -> str:
 def is_relayed(address: str) -> bool:
     match = _ADDRESS.fullmatch(address)
     return match is not None and bool(match["route"])
+
+
+def split_relayed(address: str) -> tuple[str, str]:
+    """Split an address into its relay's endpoint and its route. Both are "" for a direct address."""
+    endpoint, _, route = address.partition("/")
+    return (endpoint, route) if is_relayed(address) else ("", "")
+
+
+def relay_endpoints(addresses: Iterable[str]) -> list[str]:
+    """Return the distinct relays that these addresses name, in their order."""
+    return list(filter(None, dict.fromkeys(split_relayed(each)[0] for each in addresses)))
+
+
+def server_of(address: str) -> str:
+    """Return what all addresses of one relayed server have in common. A direct address is returned unchanged."""
+    return split_relayed(address)[1] or address
+
+
+def one_per_server(addresses: Iterable[str]) -> list[str]:
+    """Keep the first address of each server."""
+    found: dict[str, str] = {}
+    for address in addresses:
+        found.setdefault(server_of(address), address)
+    return list(found.values())
+
+
+def at_relays(addresses: Iterable[str], endpoints: Sequence[str]) -> list[str]:
+    """Return one address for each server, and then those that the relayed servers would have at `endpoints`."""
+    servers = one_per_server(addresses)
+    moved = [f"{endpoint}/{server_of(each)}" for endpoint in endpoints for each in servers if is_relayed(each)]
+    return list(dict.fromkeys((*servers, *moved)))
 
 
 def split_route(path: str) -> tuple[str, str]:

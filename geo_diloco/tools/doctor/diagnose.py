@@ -9,7 +9,7 @@ from pathlib import Path
 
 from geo_diloco.config import PeerConfig, default_root, state_root
 from geo_diloco.errors import DirectoryError, RunDirError
-from geo_diloco.node.addresses.settings import bootstraps_of, read_ports, relay_of
+from geo_diloco.node.addresses.settings import bootstraps_of, read_ports, relays_of
 from geo_diloco.node.folder.credentials import folder_principal
 from geo_diloco.node.folder.rundir import RunDir, check_joinable_folder, serving_folder
 from geo_diloco.runtime.discovery.availability import has_dht, require_dht_for_standby
@@ -83,8 +83,8 @@ async def check_network(
             urls = [each.address for each in probes if each.is_http and each.failure is None]
             results.append(await InboundCheck(prober, plain, config, urls, is_running=is_running).run())
             is_reached &= bool(await prober.resolve(endpoint_of(config.announce)[0]))
-        elif relay := relay_of(config):
-            results.append(await check_relay_address(prober, relay))
+        elif relays := relays_of(config):
+            results += [await check_relay_address(prober, each) for each in relays]
         else:
             results.append(skipped("inbound", "without --announce or --relay, a peer only dials out"))
     if not addresses and invite is None:

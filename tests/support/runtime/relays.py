@@ -72,6 +72,11 @@ async def _site(options):
             await site.stop()
 
 
+async def another_site(site):
+    """Start a second relay, which ends with the first."""
+    return await site.stack.enter_async_context(_site({}))
+
+
 def _abort(writer):
     """asyncio's `abort` fails on a transport that has finished a delayed close."""
     if not writer.is_closing() or writer.transport.get_write_buffer_size():

@@ -232,3 +232,25 @@ def test_a_removed_run_takes_its_contacts_along_unless_another_peer_lives_there(
         (shared.root / name).touch()
     membership.remove_runs()
     assert shared.root.exists() == shared.contacts.exists() == bool(others)
+
+
+@pytest.mark.parametrize("reason", ["the relay is down", "it still trains"])
+def test_a_learner_outlasts_the_owners_silence_while_it_may_be_needed(bench, monkeypatch, reason):
+    clock = SimpleNamespace(now=time.monotonic(), time=time.time)
+    clock.monotonic = lambda: clock.now
+    monkeypatch.setattr(member_module, "time", clock)
+    bench.tell(GroupStage.TRAINING)
+    said = len(bench.said)
+    for _ in range(20):
+        clock.now += member_module.ABSENT_S / 2
+        if reason == "it still trains":
+            bench.learners[0].stepped_at = clock.now
+        else:
+            bench.member.hear_obstacle(f"no relay answers, at {clock.now}")
+        assert bench.act() == MemberState.TRAINING
+    assert len(bench.said) - said == (reason == "the relay is down")
+    bench.member.hear_obstacle("")
+    clock.now += member_module.ABSENT_S / 2
+    assert bench.act() == MemberState.TRAINING
+    clock.now += member_module.ABSENT_S
+    assert bench.act() == MemberState.IDLE

@@ -27,13 +27,13 @@ def online(**fields):
     return MemberSighting(**{"at": time.time() + 3600, "state": "idle", "run": RUN, "standby": "none"} | fields)
 
 
-def crew_of(*members, has_relay=True):
+def crew_of(*members, has_relay=True, is_cut_off=False):
     crew = object.__new__(GroupCrew)
     crew.run = RUN
     crew.members = {f"{number:064x}": each for number, each in enumerate(members)}
     crew.is_shared = True
     crew._is_overtaken = False
-    crew._host = SimpleNamespace(has_relay=has_relay)
+    crew._host = SimpleNamespace(has_relay=has_relay, is_cut_off=is_cut_off, contacts=())
     return crew
 
 
@@ -142,3 +142,18 @@ def test_an_owner_that_hears_another_member_first_keeps_the_trusted_ones_work(wa
             crew.members[f"{1:064x}"] = BOB, online() if now >= 600 else OFFLINE
             owner.reclaim_if_lost(has_syncer=False)
             assert reform.called == (now >= 1200)
+
+
+def test_an_owner_without_a_relay_neither_takes_the_run_back_nor_advises_to_revoke(tmp_path, monkeypatch):
+    now = 0
+    monkeypatch.setattr(succession, "time", SimpleNamespace(monotonic=lambda: now))
+    monkeypatch.setattr(succession, "folder_principal", Mock())
+    monkeypatch.setattr(succession, "signed_session", nullcontext)
+    (tmp_path / "chain.jsonl").touch()
+    crew = crew_of((ADA, OFFLINE), is_cut_off=True)
+    said = []
+    with closing(succession.Succession(Mock(run_dir=tmp_path), crew, "lab", said.append)) as owner:
+        for now in range(0, 600, 5):
+            crew._host.is_cut_off = now < 500
+            owner.reclaim_if_lost(has_syncer=False)
+            assert bool(said) == (now >= 505)

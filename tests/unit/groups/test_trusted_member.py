@@ -365,3 +365,19 @@ def test_the_state_of_a_standby_that_has_stopped_counts_towards_the_learners_dis
     (bench.root / f"group-run-{RUN}/standby/chain.jsonl").write_bytes(bytes(10**6))
     bench.tell(GroupStage.TRAINING, **SHARED)
     assert bench.learners[-1].order.settings["max_disk"] == 9 * 10**6
+
+
+def test_new_relays_reach_a_running_standby_and_outlast_a_restart_without_the_owner(start):
+    route = "d" * 32
+    new = RELAY.replace("192.0.2.1", "192.0.2.9")
+    bench = start()
+    bench.tell(GroupStage.TRAINING, **TRUSTED | {"standbys": [f"192.0.2.1:31331/{route}"]})
+    news = {"relay": new, "relays": new, "contacts": [f"192.0.2.9:31331/{'a' * 32}"]}
+    bench.tell(GroupStage.CLOSED, run=0, is_trusted=True, **GOES_ON, **news)
+    assert [each.relays for each in bench.standbys] == [new]
+
+    bench = start()
+    bench.act()
+    settings = bench.standbys[0].order.settings
+    assert settings["relay"] == new
+    assert f"192.0.2.9:31331/{route}" in settings["contacts"]

@@ -130,3 +130,23 @@ def test_the_outside_dht_port_is_announced(outside, expected):
 def test_an_outside_dht_port_needs_an_inside_one(flags, remedy):
     with pytest.raises(ConfigError, match=remedy):
         directory_addresses(given(**flags, dht_announce="40002"))
+
+
+def test_several_relays_may_be_given_as_a_list_or_with_commas():
+    other = RELAY.replace("relay.example", "other.example")
+    assert given(relay=[RELAY, other, RELAY]) == given(relay=f"{RELAY}, {other}")
+    assert bootstraps_of(given(relay=[RELAY, other])) == ("http://relay.example:31331", "http://other.example:31331")
+
+
+@pytest.mark.parametrize(
+    ("relays", "remedy"),
+    [
+        ([f"{RELAY[:-1]}{n}" for n in range(5)], "at most 4"),
+        ([RELAY, RELAY.replace("0123", "3210")], "two secrets"),
+        ([RELAY, ""], "relay://SECRET@HOST:PORT"),
+    ],
+)
+def test_a_wrong_list_of_relays_is_refused_without_showing_a_secret(relays, remedy):
+    with pytest.raises(ConfigError, match=remedy) as caught:
+        given(relay=relays)
+    assert SECRET not in str(caught.value)

@@ -47,6 +47,19 @@ def steps(inputs: RosterInputs) -> list[str]:
 @pytest.mark.parametrize(
     ("roster", "online", "leaving", "expected"),
     [
+        pytest.param("ABC", "B", "", "", id="a silent server keeps its seat"),
+        pytest.param("ABx", "B", "", "", id="a silent tie-breaker keeps its seat"),
+        pytest.param("ABx", "By", "", "AB ABy", id="another learner can take it"),
+        pytest.param("ABC", "BC", "C", "AB A", id="a server may leave"),
+    ],
+)
+def test_silence_leaves_no_lone_elector_while_a_relay_is_missed(roster, online, leaving, expected):
+    assert steps(inputs_of(roster, online, leaving, misses_relay=True)) == expected.split()
+
+
+@pytest.mark.parametrize(
+    ("roster", "online", "leaving", "expected"),
+    [
         pytest.param("A", "xyz", "", "", id="no standby"),
         pytest.param("A", "B", "", "", id="no tie-breaker"),
         pytest.param("A", "Bxyz", "", "ABx", id="one tie-breaker"),

@@ -61,11 +61,12 @@ def test_private_route(tmp_path: Path, route: RouteRule, manifest: RunManifest) 
     promoted = replace(viewer.credential, grant=replace(viewer.credential.grant, role="standby"))
     site.publish(revoked_peers=(by_peer.identity.peer_id,), revoked_invites=(by_invite.credential.key,))
     is_contribution = route.method == "PUT" or (route.path in JSON_BODIES and route.method == "POST")
+    has_secrets = route.path == "/v1/relays"
     cases = {
         "owner": (Principal(site.run, OWNER), "ok"),
         "token": (site.holder(), "ok"),
-        "learner": (learner, "ok"),
-        "viewer": (viewer, "not-learner" if is_contribution else "ok"),
+        "learner": (learner, "not-standby" if has_secrets else "ok"),
+        "viewer": (viewer, "not-standby" if has_secrets else "not-learner" if is_contribution else "ok"),
         "identity only": (site.holder(""), "missing"),
         "expired": (site.guest("standby", expires=1000), "expired"),
         "revoked peer": (by_peer, "revoked"),
@@ -100,7 +101,7 @@ def test_open_route(tmp_path: Path, route: RouteRule) -> None:
     site = Site(tmp_path, OPEN)
 
     async def scenario() -> None:
-        assert await site.ask(route) == "ok"
+        assert await site.ask(route) == ("401" if route.path == "/v1/relays" else "ok")
         assert await site.ask(route, plain=True) == ("ok" if route.is_public else "tls-required")
         expired = await site.sign(route, site.guest("learner", expires=1))
         assert await site.ask(route, expired) == ("ok" if route.is_public else "expired")
