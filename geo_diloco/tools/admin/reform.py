@@ -13,6 +13,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
+from geo_diloco.common.peer_names import with_names
 from geo_diloco.errors import ConfigError, DirectoryError, RefusedError, RemoteProtocolError, TransferError
 from geo_diloco.manifest import BranchId, Digest, PeerId, Seq, Term
 from geo_diloco.node.search import POLL_S
@@ -171,9 +172,11 @@ async def _reform(
                 f"{present} of {plan.num_old} electors are online, which is a majority: the run needs no "
                 "reform, which would discard durable commits; use --force to do it anyway"
             )
+        names = {peer: name for report in verified.values() for peer, name in report.status.names.items()}
+        text = with_names(plan.text(), names, keeps_ids=True)
         if dry_run:
-            return plan.text()
-        if not await asyncio.to_thread(confirm, plan.text()):
+            return text
+        if not await asyncio.to_thread(confirm, text):
             return "nothing is reformed"
         signed = await _sign_reform(finder, run, plan)
         await _send_reform(finder, run, plan, signed)
@@ -200,7 +203,8 @@ def _syncer_claim(report: PeerReport) -> str:
     if report.status.role != "syncer" or lease_ms is None or lease_ms <= 0:
         return ""
     here, num = len(_reported_online(report)), len(election.roster)
-    return f"{report.status.peer[:8]} serves the run, and {here} of {num} electors answer it, a majority"
+    name = with_names(report.status.peer[:8], report.status.names)
+    return f"{name} serves the run, and {here} of {num} electors answer it, a majority"
 
 
 def _reported_online(report: PeerReport) -> set[str]:
@@ -475,7 +479,8 @@ async def _wait_for_new_syncer(finder: VerifyingFinder, run: OwnedRun, plan: Ref
         for each in await finder.answers():
             serves = each.status.lineage >= plan.lineage and each.status.role == "syncer"
             if serves and isinstance(await finder.claim_error(each), KeyNotProven | None):
-                return f"reformed: {each.status.peer[:8]} serves the run from entry {plan.parent[0].seq} on"
+                name = with_names(each.status.peer[:8], each.status.names)
+                return f"reformed: {name} serves the run from entry {plan.parent[0].seq} on"
         await _send_reform(finder, run, plan, signed)
         await asyncio.sleep(1.0)
     raise TransferError(

@@ -1,5 +1,6 @@
 """Runs whose only open port is their bootstrap's. Every other machine is behind a router that admits nothing."""
 
+import re
 from contextlib import ExitStack, closing
 
 import pytest
@@ -68,14 +69,14 @@ def test_a_run_behind_routers_survives_its_founder_and_a_restart_of_the_relay(ma
     wait_all_merged(run, "founder")
     status = run.tool("status")
     assert status.count(", relayed") == num_learners
-    assert f"standby {run.peer_of('standby-1')[:8]}" in status.partition("behind a relay: ")[2]
+    assert re.search(rf"behind a relay: .*standby \S+ \({run.peer_of('standby-1')[:8]}\)", status)
 
     term = run.election("founder")["term"]
     run.founder.kill()
     run.wait_successor(run.root / "founder", term)
     syncer = run.wait_syncer()[0].name
     wait_all_merged(run, syncer)
-    assert f"syncer {run.peer_of(syncer)[:8]}" in run.tool("status").partition("behind a relay: ")[2]
+    assert re.search(rf"behind a relay: .*syncer \S+ \({run.peer_of(syncer)[:8]}\)", run.tool("status"))
     restart_relay(run)
     run.wait_learners()
     wait_all_merged(run, run.wait_syncer()[0].name)
