@@ -107,9 +107,17 @@ class RunHistory:
         self._changes = {seq: known[seq] for seq in sorted(known)[-CHANGES_MAX:]}
 
     def sample(self, status: PeerStatus) -> None:
-        """Add a row for each learner that trains, and one with their mean loss, weighted by their speeds."""
+        """Add a row for each learner that trains, and one with their mean loss, weighted by their speeds.
+
+        A learner that has stopped gets a speed of 0, and a gap in its other curves.
+        """
         tokens = status.tokens_total
-        learners = [each for each in learner_infos(status) if each.is_reporting and each.step_time_ms]
+        everybody = learner_infos(status)
+        for idle in (each for each in everybody if not each.is_reporting and each.peer in self._sites):
+            site = self._sites[idle.peer]
+            rows = _with_row(site.rows, SiteRow(tokens, tokens_per_s=0.0), SITE_ROWS_MAX)
+            self._sites[idle.peer] = site.model_copy(update={"rows": rows})
+        learners = [each for each in everybody if each.is_reporting and each.step_time_ms]
         losses = [(each.tokens_per_s or 1, each.loss) for each in learners if each.loss is not None]
         if losses:
             mean = sum(rate * loss for rate, loss in losses) / sum(rate for rate, _ in losses)

@@ -49,6 +49,8 @@ NEVER = MonoMs(2**62)
 RATE_WINDOW_MS = 15_000
 """The tokens per second in `status` are averaged over one to two of these windows."""
 SCORES_MAX = 256
+NORM_METRIC = "grad_norm"
+"""The name under which a script reports its gradient norm. Trainers log it by themselves."""
 MERGES_MAX = 256
 """How many of a learner's merges since its last report are remembered."""
 
@@ -191,7 +193,7 @@ class Member:
             said_goodbye=self.said_goodbye,
             idle_ms=now - self.last_seen_at,
             learning_rate=self.learning_rate,
-            gradient_norm=self.gradient_norm,
+            gradient_norm=self.metrics.get(NORM_METRIC, self.gradient_norm),
         )
 
     @property

@@ -148,7 +148,7 @@ class LearnerInfo(_StatusModel):
     heldout: float | None = None  # of the run's model on this learner's own data, in a run without a corpus
     first_heldout: float | None = None
     learning_rate: float | None = None
-    gradient_norm: float | None = None  # before clipping; only the built-in loop reports it
+    gradient_norm: float | None = None  # before clipping
     idle_s: float | None = None  # since it last connected or reported a step; None before 0.14.0
     has_left: bool = False  # it said goodbye
 

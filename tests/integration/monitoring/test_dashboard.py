@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from geo_diloco.common.peer_names import name_in
 from geo_diloco.demo.processes import Child, Children
 from geo_diloco.monitoring.dashboard.server import DashboardServer
 from geo_diloco.monitoring.health import Observation
@@ -91,14 +92,14 @@ def test_failover_and_finish(tmp_path: Path) -> None:
                 tab.goto(printed_url(child))
                 expect(tab.locator("#state")).to_have_text("Healthy")
             expect(page.locator("#failover")).to_have_text("Failover is possible")
-            expect(page.locator("#syncer")).to_contain_text(info["peer"][:8])
+            expect(page.locator("#syncer")).to_contain_text(f"{name_in(socket.gethostname())} ({info['peer'][:8]})")
             expect(page.locator("#loss .js-line")).to_be_visible()
             check_layout(page, "healthy")
 
             children.kill(founder)
             expect(tabs[0].locator("#state")).to_have_text("Dashboard offline")
             for tab in (page, tabs[1]):
-                expect(tab.locator("#syncer")).to_have_text(re.compile(rf"^(?!{info['peer'][:8]}).* serves the run"))
+                expect(tab.locator("#syncer")).to_have_text(re.compile(rf"^(?!.*{info['peer'][:8]}).* serves the run"))
             for tab in tabs:
                 tab.close()
             commits = page.locator("#commits")

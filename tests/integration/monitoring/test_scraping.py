@@ -43,6 +43,7 @@ def train(peer):
     for batch in peer.data():
         loss = model(input_ids=batch, labels=batch).loss
         loss.backward()
+        learner.report_metrics({"grad_norm": torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)})
         optimizer.step()
         optimizer.zero_grad()
         if learner.step(batch.numel(), loss):

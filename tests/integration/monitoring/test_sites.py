@@ -8,6 +8,7 @@ from pathlib import Path
 import psutil
 import pytest
 
+from geo_diloco.monitoring.health import assess
 from geo_diloco.monitoring.tensorboard import TensorBoardLog
 from geo_diloco.node.control.channel import send_request
 from geo_diloco.runtime.wire.status import RunStatus
@@ -63,15 +64,16 @@ def test_sites_are_watched_through_a_silence_a_rollback_and_a_takeover(tmp_path)
         run.command("rollback", run.folder, "--yes")
         run.wait_said(run.owner, "the model was rolled back at")
 
-        hung = learner_process(run, other)
-        hung.suspend()
+        frozen = [learner_process(run, other), psutil.Process(run.processes[other].pid)]
+        for process in frozen:  # the member would restart its learner
+            process.suspend()
         try:
             run.wait_said(run.owner, f"Learner {other} has ")
             assert f"degraded (learners_silent): Learner {other} has " in run.command("status", run.folder)
             assert sites_with(owner_url, "silent_seconds") == {other}
             assert sites_with(owner_url, "loss") == {trusted}
             with open_page(re.search(r"dashboard: (\S+)", run.log(run.owner))[1]) as page:
-                expect(page.locator("#state")).to_have_text("Degraded")
+                expect(page.locator("#problems")).to_contain_text(f"Learner {other} has ")
                 expect(page.locator("#sites li")).to_have_text(sites)
                 for chart in ("loss", "speed", "rate", "norm"):
                     expect(page.locator(f"#site-{chart} .trace")).to_have_count(2)
@@ -79,14 +81,15 @@ def test_sites_are_watched_through_a_silence_a_rollback_and_a_takeover(tmp_path)
                 expect(page.locator("#electors")).to_contain_text(trusted)
                 check_layout(page, "sites")
         finally:
-            hung.resume()
+            for process in frozen:
+                process.resume()
         run.wait(lambda: sites_with(owner_url, "loss") == set(sites), "the site to train again")
-        run.wait_said(run.owner, "would survive this machine")
+        run.wait(lambda: assess(RunStatus.parse(run.status_now())).failover.possible, "three electors")
 
         before = RunStatus.parse(run.status_now())
+        run.wait_said(other, f"connected again to the syncer {before.names[before.peer]} (")
         run.stop(run.owner, signal.SIGKILL)
         run.wait(lambda: all(sites_with(standby_url, each) == set(sites) for each in CURVES), "the successor's metrics")
-        run.wait_said(other, f"connected to the syncer {trusted}")
         after = RunStatus.parse(run.wait_syncer(is_owner=False))
         assert after.changes == before.changes
         TensorBoardLog(tmp_path / "logs").write(after)

@@ -75,6 +75,13 @@ def test_a_long_curve_is_even_and_ends_with_the_newest_row():
     assert max(after.tokens - before.tokens for before, after in pairwise(site.rows)) <= 2 * 1500 / SITE_ROWS_MAX
 
 
+def test_a_silence_leaves_a_gap():
+    history = history_of()
+    for tokens, doing in enumerate((Why.TRAINING(), Why.SILENT(), Why.TRAINING())):
+        history.sample(replace(STATUS, tokens_total=tokens, learners=(replace(LEARNER, doing=doing),)))
+    assert [(row.loss, row.tokens_per_s) for row in shown(history).sites[0].rows] == [(2, 50), (None, 0), (2, 50)]
+
+
 def test_many_learners_share_the_rows_and_another_peer_can_go_on():
     history = history_of()
     for tokens in range(200):
