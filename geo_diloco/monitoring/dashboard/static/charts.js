@@ -4,7 +4,8 @@ import { byId, compact, decimal, element, fill, integer, sentence, significant, 
 
 const CONFIG = { displayModeBar: false, showSendToCloud: false, showTips: false, responsive: true };
 const ROUNDS_SHOWN = 32;
-const MARKS_SHOWN = 32;
+const CHANGES_SHOWN = 48;
+const NUMBERS_SHOWN = 4;
 const SITE_COLORS = [
   "#3b82f6", "#f97316", "#16a34a", "#a855f7", "#06b6d4", "#ec4899",
   "#a16207", "#84cc16", "#64748b", "#14b8a6", "#eab308", "#6366f1",
@@ -57,18 +58,22 @@ const line = (points, label) => ({
   hovertemplate: `${label}<extra></extra>`,
 });
 
-const numbered = (changes = []) => changes.map((change, index) => ({ ...change, number: index + 1 }));
+const numbered = (changes = []) =>
+  changes.map((change, index) => ({ ...change, number: index + 1 })).slice(-CHANGES_SHOWN);
 
-// A line for each rollback and amendment from `start` on, with its number in the list of changes.
+// A line for each rollback and amendment from `start` on. The newest have their numbers in the list of changes.
 function marks({ changes }, start = 0) {
-  const shown = numbered(changes).filter(({ tokens }) => tokens >= start).slice(-MARKS_SHOWN);
+  const shown = numbered(changes).filter(({ tokens }) => tokens >= start);
   const toneOf = (kind) => color(kind === "rollback" ? "bad" : "muted");
+  const lines = (kind) => ({
+    type: "path",
+    yref: "paper",
+    path: shown.filter((each) => each.kind === kind).map(({ tokens }) => `M${tokens},0L${tokens},1`).join(""),
+    line: { color: toneOf(kind), width: 1, dash: kind === "rollback" ? "solid" : "dot" },
+  });
   return {
-    shapes: shown.map(({ tokens, kind }) => ({
-      type: "line", x0: tokens, x1: tokens, yref: "paper", y0: 0, y1: 1,
-      line: { color: toneOf(kind), width: 1, dash: kind === "rollback" ? "solid" : "dot" },
-    })),
-    annotations: shown.map(({ tokens, kind, number }) => ({
+    shapes: [lines("amendment"), lines("rollback")].filter(({ path }) => path),
+    annotations: shown.slice(-NUMBERS_SHOWN).map(({ tokens, kind, number }) => ({
       x: tokens, yref: "paper", y: 1, yshift: 7, yanchor: "middle", showarrow: false,
       text: `${number}`, font: { color: toneOf(kind), size: 10 },
     })),
@@ -77,7 +82,7 @@ function marks({ changes }, start = 0) {
 
 function showChanges({ changes }) {
   const item = ({ kind, number, text }) =>
-    element("li", {}, element("strong", { "data-tone": kind === "rollback" ? "bad" : "" }, `${number}`), sentence(text));
+    element("li", { "data-number": number, "data-tone": kind === "rollback" ? "bad" : "" }, sentence(text));
   fill("changes", ...numbered(changes).reverse().map(item));
   byId("changes-card").hidden = !changes?.length;
 }
