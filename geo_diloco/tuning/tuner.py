@@ -70,7 +70,6 @@ class Tuner:
         fleet = self._core.fleet(now)
         if fleet is None:
             return None
-        fleet = _with_horizon(fleet)
         self._review_at = MonoMs(now + REVIEW_MS)
         self._greetings = self._core.greetings_to_plan_for or 0
         if self._term is None or self._term.number != fleet.term:
@@ -98,13 +97,14 @@ class _TermTuner:
         self._patience = _Patience()
         self._sweep = 0
         self._interval_max = inf
-        self._budget = BudgetKeeper(fleet, MonoMs(self._settled_at))
+        self._budget = BudgetKeeper(_with_horizon(fleet), MonoMs(self._settled_at))
 
     @property
     def num_learners(self) -> int:
         return len(self._planned_for)
 
     def plan(self, fleet: FleetView, now: MonoMs) -> FleetPlan:
+        fleet = _with_horizon(fleet)
         current = _current(fleet)
         rules = fleet.rules
         learners = [each for each in fleet.learners if each.is_expected]

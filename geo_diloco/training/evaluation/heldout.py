@@ -230,6 +230,8 @@ class Evaluator:
         losses = [heldout_loss(model, self._until_stopped([each], before_pass), self._hits) for each in batches]
         self.by_source = tuple(loss if math.isfinite(loss) else None for loss in losses)
         weights = [share * _label_density(each) for share, each in zip(self._weights, batches, strict=True)]
+        if not any(weights):  # only sources that are left out have held-out data
+            weights = [_label_density(each) for each in batches]
         return sum(weight * loss for weight, loss in zip(weights, losses, strict=True) if weight) / sum(weights)
 
     def sample(self, model: nn.Module) -> float | None:

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from geo_diloco.config import changed_manifest
 from geo_diloco.errors import ManifestError
-from geo_diloco.manifest import BranchId, CodecSpec, RunId, RunManifest, RunRules, StopSpec
+from geo_diloco.manifest import BranchId, CodecSpec, DataRules, RunId, RunManifest, RunRules, StopSpec
 from geo_diloco.protocol.amendments import (
     AMENDABLE,
     CODECS,
@@ -22,8 +22,10 @@ from geo_diloco.protocol.amendments import (
     Stretch,
     amended_at,
     codecs_up,
+    data_changes,
     rules_at,
     why_not_changes,
+    why_not_data,
 )
 from geo_diloco.protocol.chain.ledger import Ledger
 from geo_diloco.protocol.effects import Effect, Merge, Note, PersistAccounts, Seal
@@ -73,6 +75,41 @@ def test_the_rules_in_force_are_the_manifests_with_every_amendment_made() -> Non
     assert (rules.stop, rules.codec_up.name, rules.codec_down) == (StopSpec(minutes=4.0), "int8", RULES.codec_down)
     assert amended_at(ledger.amended) == {"quorum": 3, "eta": 2, "minutes": 3, "codec_up": 3}
     assert rules_at(RULES, ()) == RULES
+
+
+def test_all_weights_stay_in_a_snapshot_and_the_batch_sets_the_tokens_of_a_step() -> None:
+    chain = ChainBuilder.opened()
+    chain.amendment(1, weights=(1.0, 0.0), exclude=("a",))
+    chain.amendment(2, weights=(3.0, 1.0), exclude=(), batch_size=32)
+    amended = chain.ledger().snapshot().amended
+    assert [each.weights for each in data_changes(amended).reweightings] == [(1.0, 0.0), (3.0, 1.0)]
+    assert data_changes(amended).excluded == frozenset()
+    rules = rules_at(RunRules(tokens_per_step=8 * 128, data=DataRules(batch_size=8, weights=(1.0, 1.0))), amended)
+    assert (rules.tokens_per_step, rules.data) == (32 * 128, DataRules(batch_size=32, weights=(3.0, 1.0)))
+
+
+@pytest.mark.parametrize(
+    ("changes", "reason"),
+    [
+        (Changes(weights=(0.0, 0.0)), Why.WEIGHTS_INVALID(1e6)),
+        (Changes(weights=(1.0, -1.0)), Why.WEIGHTS_INVALID(1e6)),
+        (Changes(weights=(1.0, float("nan"))), Why.WEIGHTS_INVALID(1e6)),
+        (Changes(weights=(1.0,)), Why.WEIGHTS_MISCOUNTED(1, 2)),
+        (Changes(exclude=("a" * 4096,)), Why.TOO_MANY_EXCLUDED(4096)),
+        (Changes(batch_size=4), Why.BATCH_FIXED()),
+    ],
+)
+def test_changes_of_the_data_that_a_run_cannot_follow_are_refused(changes: Changes, reason: Reason) -> None:
+    rules = RunRules(ends_with_scripts=True, data=DataRules(weights=(1.0, 1.0)))
+    assert (why_not_changes(changes) or why_not_data(changes, rules, ())) == reason
+
+
+def test_the_number_of_reweightings_is_bounded() -> None:
+    chain = ChainBuilder.opened()
+    for number in range(1, 101):
+        chain.amendment(number, weights=(1.0,))
+    rules = RunRules(data=DataRules(weights=(1.0,)))
+    assert why_not_data(Changes(weights=(2.0,)), rules, chain.ledger().amended) == Why.TOO_MANY_REWEIGHTINGS(100)
 
 
 def test_overridden_amendments_are_dropped() -> None:
@@ -334,6 +371,12 @@ def test_a_run_that_is_about_to_end_can_be_prolonged() -> None:
 def commit_progress(syncing: Syncing, turn: int) -> float:
     commits = [each.entry for each in only(syncing.merged(merging(syncing, turn)), Seal)]
     return next(entry.progress for entry in commits if isinstance(entry, Commit))
+
+
+def test_a_cooldown_begins_at_the_current_progress_even_if_the_end_stays() -> None:
+    rule = StopRule(RunRules(stop=StopSpec(commits=10)))
+    stretch = rule.stretch_for(StopSpec(commits=10), Ledger(num_commits=4), begins_cooldown=True)
+    assert stretch == Stretch(progress=0.4, share=0.4)
 
 
 def test_progress_continues_to_1_at_the_new_end() -> None:

@@ -80,7 +80,7 @@ class Fleet:
             is_at_servers=False,
             learners=tuple(learners),
             has_begun=self.commits > 0,
-            progress=self.merged / self.rules.stop.tokens,
+            progress=self.merged / (self.rules.stop.tokens or float("inf")),
             merged_tokens=self.merged,
             num_commits=self.commits,
             num_elements=1000,

@@ -6,6 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from geo_diloco.config import manifest_from_toml
+from geo_diloco.manifest import StopSpec
 from geo_diloco.protocol.amendments import Changes, rules_after
 from geo_diloco.protocol.plan import planned_weight_decay
 from geo_diloco.protocol.syncer.timing import MergeTiming
@@ -52,12 +53,12 @@ class Sites(Fleet):
         self.train()
 
     def view(self):
-        view = super().view()
+        view = replace(super().view(), num_elements=PARAMETERS)
         if not self.commits:
             return view
         rates = {"upload_bytes_per_s": self.bytes_per_s, "download_bytes_per_s": self.bytes_per_s}
         learners = [replace(each, step_tokens=1024 * self.speeds[int(each.peer)], **rates) for each in view.learners]
-        return replace(view, learners=tuple(learners), num_elements=PARAMETERS, pace_us=round(1e6 * self.step_s))
+        return replace(view, learners=tuple(learners), pace_us=round(1e6 * self.step_s))
 
 
 def test_one_machine_trains_as_the_manifest_says():
@@ -85,6 +86,14 @@ def test_neither_adamw_nor_a_rate_that_the_owner_has_set_follows_the_step():
     adamw = Sites([1] * 8, rules_of(optimizer="adamw")).rules
     assert (adamw.inner.learning_rate, adamw.outer.mu) == (RATE, 0.646)
     assert Sites([1] * 8, rules_after(rules_of(), Changes(learning_rate=0.001))).rules.inner.learning_rate == 0.001
+
+
+def test_a_run_without_an_end_is_planned_for_the_usual_budget_also_in_its_cooldown():
+    planned = replace(rules_of(), stop=StopSpec(tokens=20 * PARAMETERS))
+    endless = replace(planned, stop=StopSpec(), is_open_ended=True)
+    cooling = rules_after(endless, Changes(tokens=50_000))
+    assert Sites([1] * 4, endless).plan == Sites([1] * 4, cooling).plan == Sites([1] * 4, planned).plan
+    assert Sites([1] * 4, endless).plan.learning_rate > RATE
 
 
 def test_the_rate_falls_again_when_learners_leave():

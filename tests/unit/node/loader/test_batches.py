@@ -22,7 +22,7 @@ from geo_diloco.protocol.events import Disconnected, Event, Received, Saved
 from geo_diloco.protocol.messages import ShareCursor, ShareGrant
 from geo_diloco.protocol.shares.table import END
 from geo_diloco.runtime.driver import Driver
-from tests.support.protocol.chains import FOUNDER, FOUNDER_BOOT
+from tests.support.protocol.chains import FOUNDER, FOUNDER_BOOT, ChainBuilder
 from tests.support.protocol.single import begun
 from tests.support.waiting import wait_until
 from tests.unit.node.loader.test_ahead import chunks, listed
@@ -65,8 +65,9 @@ class Loader:
 
         self.thread.wait(on_loop())
 
-    def grant(self, cursors: dict[int, int]) -> None:
-        grant = ShareGrant(seq=Seq(next(self.seq)), shares=tuple(ShareCursor(*each) for each in cursors.items()))
+    def grant(self, cursors: dict[int, int], amendment: int = 0) -> None:
+        shares = tuple(ShareCursor(*each) for each in cursors.items())
+        grant = ShareGrant(seq=Seq(next(self.seq)), shares=shares, amendment=amendment)
         ledger = self.driver.core.ledger
         self.feed(Received(FOUNDER, ledger.branch, ledger.term, FOUNDER_BOOT, grant))
 
@@ -181,3 +182,17 @@ def test_the_shares_that_follow_the_leases_in_an_outage_are_read_ahead_too() -> 
     finally:
         loader.batches.close()
         loader.thread.stop()
+
+
+def test_shares_that_overtake_their_amendment_wait_for_it(loader: Loader) -> None:
+    def give_up() -> None:
+        raise TimeoutError
+
+    loader.grant({2: 0}, amendment=1)
+    with pytest.raises(TimeoutError):
+        loader.batches.next_batch(give_up)
+    assert loader.num_read == 0
+    chain = ChainBuilder.opened()
+    chain.amendment(1, quorum=2)
+    loader.driver.core.ledger.amended = chain.ledger().amended
+    assert loader.take() == [[0, 2, 0], [0, 2, 1]]

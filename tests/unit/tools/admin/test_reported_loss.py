@@ -62,7 +62,7 @@ def test_a_snapshot_of_the_final_commit_is_final(root, snapshot, is_final):
     assert facts(root / "founder", snapshot=snapshot)["final"] is is_final
 
 
-def test_a_discarded_snapshot_is_not_the_best(root):
+def test_a_discarded_snapshot_is_not_the_best(root, as_if_running):
     """The folder's release did not record its rollback, which went back from commit 8 to 6."""
     snapshots = root / "first/snapshots"
     record = json.loads((snapshots / "0/snapshot.json").read_text())
@@ -160,7 +160,7 @@ def test_a_stored_status_knows_the_last_rollback(root):
     assert ended_status(read_manifest(finished).run_id(), [finished]).rollback == 18
 
 
-def test_the_plan_of_a_rollback_says_how_old_the_newest_loss_is(root):
+def test_the_plan_of_a_rollback_says_how_old_the_newest_loss_is(root, as_if_running):
     plans = []
     assert rollback(root / "first", confirm=plans.append) == "nothing is rolled back"
     loss = stopped_status(RunDir(root / "first")).heldout[-1][1]

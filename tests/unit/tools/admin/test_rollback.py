@@ -8,7 +8,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from geo_diloco.errors import ConfigError, RefusedError
+from geo_diloco.errors import ConfigError, RefusedError, RunDirError
 from geo_diloco.node import export, rollback
 from geo_diloco.node.folder.rundir import RunDir, read_manifest
 from geo_diloco.runtime.net.client import TransferRefused
@@ -36,7 +36,7 @@ def improve(folder):
 
 
 @pytest.fixture
-def syncer(folder, monkeypatch):
+def syncer(folder, monkeypatch, as_if_running):
     """Stand in for the folder's running peer. It calls `before_order` and then looks for the ordered snapshot."""
     peer = Mock(restored=[])
     status = RunStatus(peer=read_manifest(RunDir(folder)).founder, seq=1)
@@ -53,6 +53,11 @@ def syncer(folder, monkeypatch):
     monkeypatch.setattr(command, "_status_of", AsyncMock(return_value=status.model_copy(update={"rollback": 2})))
     monkeypatch.setattr(command, "send_order", send_order)
     return peer
+
+
+def test_a_stopped_peer_is_reported_before_any_question(folder):
+    with pytest.raises(RunDirError, match=r"is not running.*--snapshot 6 --merge"):
+        rollback(folder, confirm=pytest.fail)
 
 
 def test_best_is_looked_up_again_after_the_question(folder, syncer):

@@ -37,7 +37,7 @@ def with_snapshots(tmp_path):
     return folder
 
 
-def test_snapshots_are_listed_exported_and_offered_for_a_rollback(with_snapshots, tmp_path):
+def test_snapshots_are_listed_exported_and_offered_for_a_rollback(with_snapshots, tmp_path, as_if_running):
     assert [each["snapshot"] for each in list_snapshots(with_snapshots)] == [0, 6]
     exported = export(with_snapshots, tmp_path / "out", snapshot="best")
     assert json.loads((exported / "geo_diloco.json").read_text())["commit"] == 6
