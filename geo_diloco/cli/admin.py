@@ -12,7 +12,6 @@ from geo_diloco.cli.monitor.notices import keep_talking
 from geo_diloco.cli.monitor.status_text import amended_lines
 from geo_diloco.cli.options import answer, say
 from geo_diloco.cli.runs import OWNER, SERVERS, RunArgument, locate
-from geo_diloco.config.quantities import num_tokens
 from geo_diloco.errors import ConfigError
 from geo_diloco.protocol.amendments import CODECS, SECTIONS
 
@@ -72,6 +71,7 @@ def finish(
 
     `extend` can reopen it, and then goes on from before the cooldown.
     """
+    from geo_diloco.config.quantities import num_tokens
     from geo_diloco.tools.admin.finish import finish as order
 
     try:

@@ -17,7 +17,7 @@ from geo_diloco.common.observability import size_text
 from geo_diloco.errors import GeoDilocoError, RefusedError
 from geo_diloco.manifest import CodecSpec, FragmentId, Seq
 from geo_diloco.node.context import NodeContext
-from geo_diloco.node.services.read_files import files_before_rise
+from geo_diloco.node.handlers.read_files import files_before_rise
 from geo_diloco.numerics.buffers import zero_vector
 from geo_diloco.numerics.codecs.fragment import encode_fragment
 from geo_diloco.numerics.fragments import fragment_digest

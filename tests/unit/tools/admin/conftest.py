@@ -1,18 +1,16 @@
 """Keep lookups away from the default port, where a real run may be listening."""
 
+from importlib import import_module
+
 import pytest
 
 from geo_diloco.node import search
+from geo_diloco.tools.admin.stopped import stopped_status
 
 
 @pytest.fixture(autouse=True)
 def _own_default_port(closed_port: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(search, "DEFAULT_HTTP_PORT", closed_port)
-from importlib import import_module
-
-import pytest
-
-from geo_diloco.tools.admin.stopped import stopped_status
 
 
 @pytest.fixture
