@@ -341,6 +341,7 @@ def test_syncer_cannot_hand_over_to_itself() -> None:
     with_standby = serving()
     with_standby["election"]["standbys"] = [elector_info(D, here=True)]
     assert _successor(D[:8], RunStatus.parse(with_standby)) == D, "a successor need not be an elector"
+    assert _successor("north", RunStatus.parse(with_standby | {"names": {D: "north"}})) == D
 
 
 # ---- validating statuses
