@@ -644,6 +644,8 @@ def build_status(
     `heldout_at` maps a seq to the time of its evaluation in seconds since the run opened.
     """
     assert fields.keys() <= RunStatus.model_fields.keys(), "declare new fields in RunStatus"
+    if "heldout_sources" in fields:
+        fields["heldout_sources"] = _with_weights(fields["heldout_sources"], core.rules.data.weights)
     present = {each.peer for each in core.learners}
     exact, ages = {each.seq: each for each in core.rounds}, commit_ages or {}
     status = RunStatus(
@@ -688,6 +690,14 @@ def build_status(
         **fields,
     )
     return with_reported(status, core.rules.script, dict(core.metrics))
+
+
+def _with_weights(sources: list[SourceLoss], weights: tuple[float, ...]) -> list[SourceLoss]:
+    """Show each source with its share in training, which the owner may have amended."""
+    if len(sources) != len(weights):
+        return sources
+    pairs = zip(sources, weights, strict=True)
+    return [each.model_copy(update={"weight": weight / sum(weights)}) for each, weight in pairs]
 
 
 def _bottleneck(core: PeerStatus, limits: Mapping[str, int]) -> BottleneckInfo | None:
