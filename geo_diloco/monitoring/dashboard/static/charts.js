@@ -67,6 +67,7 @@ function marks({ changes }, start = 0) {
   const toneOf = (kind) => color(kind === "rollback" ? "bad" : "muted");
   const lines = (kind) => ({
     type: "path",
+    layer: "below",
     yref: "paper",
     path: shown.filter((each) => each.kind === kind).map(({ tokens }) => `M${tokens},0L${tokens},1`).join(""),
     line: { color: toneOf(kind), width: 1, dash: kind === "rollback" ? "solid" : "dot" },
