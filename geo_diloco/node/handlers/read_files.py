@@ -7,9 +7,9 @@ from collections.abc import Sequence
 
 from geo_diloco.errors import DataError
 from geo_diloco.manifest import RunManifest
+from geo_diloco.node.corpus_index import all_origins
 from geo_diloco.node.folder.corpus_summary import read_summary
 from geo_diloco.node.folder.rundir import RunDir
-from geo_diloco.node.startup.corpus import all_origins
 from geo_diloco.protocol.amendments import DataChanges
 from geo_diloco.protocol.messages import Commit, Entry, LeaseChange
 from geo_diloco.runtime.storage.chain import read_entries

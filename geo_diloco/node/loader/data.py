@@ -15,11 +15,12 @@ from geo_diloco.common.observability import EventLog, printable, size_text
 from geo_diloco.config import PeerConfig
 from geo_diloco.errors import BlobError, ConsentError, DataError
 from geo_diloco.manifest import RunManifest
+from geo_diloco.node.corpus_index import read_files, read_index, read_origins
 from geo_diloco.node.folder.corpus_summary import has_summary, read_summary
 from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.node.startup.consent import is_member, is_trusted
 from geo_diloco.node.startup.copies import find_copies, has_sizes
-from geo_diloco.node.startup.corpus import chunk_ref, find_files, own_sources, read_files, read_index, read_origins
+from geo_diloco.node.startup.corpus import chunk_ref, find_files, own_sources
 from geo_diloco.protocol.messages import BlobRef
 from geo_diloco.training.chat.batch import Batch, as_batch
 from geo_diloco.training.data.cache import TokenCache

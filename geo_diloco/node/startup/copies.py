@@ -8,9 +8,9 @@ from pathlib import Path
 
 from geo_diloco.common.observability import EventLog, size_text
 from geo_diloco.manifest import RunManifest
+from geo_diloco.node.corpus_index import read_files
 from geo_diloco.node.folder.corpus_summary import read_summary
 from geo_diloco.node.folder.rundir import RunDir
-from geo_diloco.node.startup.corpus import read_files
 from geo_diloco.runtime.storage.disk import atomic_write
 from geo_diloco.training.data.chunks import content_digest
 from geo_diloco.training.data.index import FileList

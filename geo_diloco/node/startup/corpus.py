@@ -14,11 +14,11 @@ from torch import nn
 from geo_diloco.common.observability import EventLog, printable, size_text
 from geo_diloco.errors import DataError, ModelError
 from geo_diloco.manifest import SCRIPT_SHARES, DataSpec, Digest, RunManifest
+from geo_diloco.node.corpus_index import FILES_ASSET, INDEX_ASSET, SPANS_ASSET, asset_name, read_files, read_index
 from geo_diloco.node.folder.corpus_summary import CorpusSummary, has_summary, write_summary
 from geo_diloco.node.folder.prompting import write_prompting
 from geo_diloco.node.folder.row_descriptions import described_source, has_descriptions, store_guesses
 from geo_diloco.node.folder.rundir import RunDir
-from geo_diloco.node.machine.memory import available_memory
 from geo_diloco.node.startup.indexing import SourceIndexer
 from geo_diloco.node.startup.scan_journal import ScanJournal, ScanJournals
 from geo_diloco.node.startup.served_files import ServedFiles
@@ -47,7 +47,7 @@ from geo_diloco.training.data.local import (
     split_pattern,
 )
 from geo_diloco.training.data.mixture import epoch_size, heldout_sequences, leading
-from geo_diloco.training.data.origins import ChunkOrigins, pack_counts
+from geo_diloco.training.data.origins import pack_counts
 from geo_diloco.training.data.repeats import REPEATS_MAX, RepeatFinder
 from geo_diloco.training.data.sources import Location, is_remote
 from geo_diloco.training.data.sources.context import Released
@@ -57,47 +57,12 @@ from geo_diloco.training.data.survey import survey
 from geo_diloco.training.data.tokenizer import Encoder
 from geo_diloco.training.models.builder import vocabulary_of
 
-INDEX_ASSET = "data/index.json.zst"
-FILES_ASSET = "data/files.json.zst"
-SPANS_ASSET = "data/spans-{part}.zst"
 REMOTE_SCAN_BYTES_MAX = 256 << 20
 """A larger remote corpus is downloaded at founding only if it is to be served."""
 
 
 def chunk_ref(chunk: Chunk) -> BlobRef:
     return BlobRef(Digest(chunk.digest), chunk.size)
-
-
-def _asset_name(asset: str, part: int) -> str:
-    """Return the name of an asset for one source of a mixture."""
-    return asset.replace(".json", f"-{part}.json") if part else asset
-
-
-def read_index(manifest: RunManifest, assets: Path, part: int = 0) -> CorpusIndex | None:
-    """Return the index of a source; None for the built-in corpus and for runs founded without one."""
-    if not {_asset_name(INDEX_ASSET, part), _asset_name(FILES_ASSET, part)} <= {
-        asset.name for asset in manifest.assets
-    }:
-        return None
-    return CorpusIndex.from_bytes((assets / _asset_name(INDEX_ASSET, part)).read_bytes(), available_memory())
-
-
-def read_files(assets: Path, part: int = 0) -> FileList:
-    return FileList.from_bytes((assets / _asset_name(FILES_ASSET, part)).read_bytes(), available_memory())
-
-
-def read_origins(manifest: RunManifest, assets: Path, part: int, index: CorpusIndex) -> ChunkOrigins:
-    def read_counts() -> bytes | None:
-        name = SPANS_ASSET.format(part=part)
-        return (assets / name).read_bytes() if any(asset.name == name for asset in manifest.assets) else None
-
-    return ChunkOrigins(manifest.data, part, index, partial(read_files, assets, part), read_counts)
-
-
-def all_origins(manifest: RunManifest, assets: Path) -> list[ChunkOrigins]:
-    """Return the origins of every source, or none if the run has no list of its files."""
-    indexes = enumerate(read_index(manifest, assets, part) for part in range(len(manifest.data.parts())))
-    return [read_origins(manifest, assets, part, index) for part, index in indexes if index is not None]
 
 
 def _served_indexes(manifest: RunManifest, assets: Path) -> dict[int, CorpusIndex]:
@@ -229,8 +194,8 @@ def _index_sources(
             left_out += _left_out(indexer.repeats, name, log)
             answers += indexer.repeats.answers()
             (store.root / INDEX_ASSET).parent.mkdir(exist_ok=True)
-            (store.root / _asset_name(INDEX_ASSET, part)).write_bytes(index.to_bytes())
-            (store.root / _asset_name(FILES_ASSET, part)).write_bytes(each.to_bytes())
+            (store.root / asset_name(INDEX_ASSET, part)).write_bytes(index.to_bytes())
+            (store.root / asset_name(FILES_ASSET, part)).write_bytes(each.to_bytes())
             if indexer.span_records and len(each.train) > 1 and spec.chat is None:  # packing mixes a chunk's examples
                 (store.root / SPANS_ASSET.format(part=part)).write_bytes(pack_counts(indexer.span_records))
             shares.append(index.num_shares)
@@ -354,7 +319,7 @@ def find_files(source: str, manifest: RunManifest, folder: RunDir, log: EventLog
 
 
 def _has_token_files(manifest: RunManifest, folder: RunDir, part: int) -> bool:
-    if (folder.assets / _asset_name(FILES_ASSET, part)).exists():
+    if (folder.assets / asset_name(FILES_ASSET, part)).exists():
         return read_files(folder.assets, part).is_tokenised
     return manifest.data.token_dtype is not None
 

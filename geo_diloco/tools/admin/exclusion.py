@@ -10,8 +10,8 @@ from pathlib import Path
 from geo_diloco.config.validation import named
 from geo_diloco.errors import ConfigError
 from geo_diloco.manifest import RunManifest
+from geo_diloco.node.corpus_index import all_origins
 from geo_diloco.node.folder.rundir import RunDir
-from geo_diloco.node.startup.corpus import all_origins
 from geo_diloco.training.data.origins import ChunkOrigins
 
 
