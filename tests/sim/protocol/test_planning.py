@@ -128,7 +128,8 @@ def test_equal_learners_split_the_step_before_the_first_merge(count, batch_size,
         assert core.ledger.plan.batch_size_of(host.peer) == batch_size
         assert core.rules.inner.learning_rate == pytest.approx(gain * RATE, rel=0.01)
         assert (core.rules.sync.merge, core.rules.inner.warmup_steps) == ("mean", 20)
-    assert f"plan: steps of {batch_size} of 8 sequences" in status_text(run.status().model_dump())
+    shown = status_text(run.status().model_dump())
+    assert f"sequences (the plan wants {batch_size}, but" in shown, "simulated learners keep the size of their steps"
 
 
 @pytest.mark.parametrize(("step_tokens", "is_saturated"), [(STEP_TOKENS // 2, False), (STEP_TOKENS, True)])
