@@ -86,12 +86,12 @@ def test_sites_are_watched_through_a_silence_a_rollback_and_a_takeover(tmp_path)
         run.wait(lambda: sites_with(owner_url, "loss") == set(sites), "the site to train again")
         run.wait(lambda: assess(RunStatus.parse(run.status_now())).failover.possible, "three electors")
 
-        before = RunStatus.parse(run.status_now())
-        run.wait_said(other, f"connected again to the syncer {before.names[before.peer]} (")
+        before = RunStatus.parse(run.wait_syncer(is_owner=True))
         run.stop(run.owner, signal.SIGKILL)
         run.wait(lambda: all(sites_with(standby_url, each) == set(sites) for each in CURVES), "the successor's metrics")
         after = RunStatus.parse(run.wait_syncer(is_owner=False))
         assert after.changes == before.changes
+        assert (after.names[after.peer], after.names[before.peer]) == (trusted, before.names[before.peer])
         TensorBoardLog(tmp_path / "logs").write(after)
         for site in before.sites:
             for curve in CURVES:

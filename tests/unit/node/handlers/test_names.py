@@ -1,7 +1,10 @@
 """Peers are called by their names, unless those could mislead."""
 
+import io
+
 import pytest
 
+from geo_diloco.common.observability import EventLog
 from geo_diloco.common.peer_names import with_names
 from geo_diloco.node.handlers.names import NAMES_FILE, OTHERS_MAX, NameBook
 from geo_diloco.protocol.messages import NamedPeer
@@ -34,6 +37,16 @@ def test_commands_paths_and_longer_ids_stay_as_they_are():
 
 def test_a_name_cannot_add_a_command_or_control_the_terminal():
     assert book_of((A, "`rm`\x1b[2J", True)).in_text("aaaaaaaa") == "'rm'?[2J"
+
+
+def test_the_console_has_the_name_and_the_file_the_id(tmp_path):
+    console = io.StringIO()
+    log = EventLog(tmp_path / "log.jsonl", stream=console)
+    log.with_names = book_of((A, "north", True)).in_text
+    log.note("syncer", "aaaaaaaa is the syncer")
+    log.close()
+    assert console.getvalue() == "syncer: north is the syncer\n"
+    assert "aaaaaaaa is the syncer" in (tmp_path / "log.jsonl").read_text()
 
 
 def test_a_crowd_is_bounded_and_displaces_no_server():
