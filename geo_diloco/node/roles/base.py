@@ -129,7 +129,8 @@ class Node(ABC):
         self.core = driver.core
         self.locator = PeerLocator(ctx, driver, directory, book, transfers, hello.address)
         self.relays = known_relays(transfers.session)
-        self.relays.contacts = lambda: (*self.locator.relayed_addresses(), *book.known.addresses)
+        invited = ctx.invite.contacts if ctx.invite else ()
+        self.relays.contacts = lambda: (*self.locator.relayed_addresses(), *book.known.addresses, *invited)
         self.sources = sources = _source_pool(ctx, transfers, self.locator)
         self.follower = FollowerHandler(ctx, driver, sources, ResyncHandler(ctx, driver, sources))
         self.links = Links(

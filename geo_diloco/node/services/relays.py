@@ -15,14 +15,15 @@ from geo_diloco.common.proxies import ConnectError
 from geo_diloco.common.relay_address import RELAYS_MAX, RelayAddress, parse_relays
 from geo_diloco.errors import RemoteProtocolError, TransferError
 from geo_diloco.node.context import NodeContext
+from geo_diloco.node.search import all_answers
 from geo_diloco.node.startup.consent import is_member
 from geo_diloco.protocol.events import RelayMissed
 from geo_diloco.runtime.driver import Driver
-from geo_diloco.runtime.net.client import Session, exchange_relay_list
+from geo_diloco.runtime.net.client import Session, exchange_relay_list, known_relays
 from geo_diloco.runtime.server.app import HttpServer
 from geo_diloco.runtime.storage.disk import atomic_write
 from geo_diloco.runtime.wire.relay_list import FORMER_MAX, RELAY_LIST_BYTES_MAX, RelayList
-from geo_diloco.runtime.wire.urls import route_of
+from geo_diloco.runtime.wire.urls import one_per_server, route_of, url_from_address
 
 LIST_FILE = "relays.signed"
 EXCHANGE_S = 10.0
@@ -75,9 +76,19 @@ class RelayService:
         while self._shares_list:
             connection, url = syncer()
             if connection:
-                with suppress(TransferError, RemoteProtocolError):  # an older release has no such route
-                    self._exchange(await exchange_relay_list(session, url, self._signed))
-            await asyncio.sleep(EXCHANGE_S if connection else LOOK_S)
+                await self._exchange_with(session, url, self._signed)
+            elif self._server.relays is not None and not self._server.relays.working:
+                await self._ask_contacts(session)
+            await asyncio.sleep(EXCHANGE_S if connection or self._failing else LOOK_S)
+
+    async def _ask_contacts(self, session: Session) -> None:
+        """Look for a newer list, as a syncer must that nobody can reach. A contact may be anybody, so it gets none."""
+        contacts = one_per_server(known_relays(session).contacts())
+        await all_answers(contacts, lambda address: self._exchange_with(session, url_from_address(address), b""))
+
+    async def _exchange_with(self, session: Session, url: str, offered: bytes) -> None:
+        with suppress(TransferError, RemoteProtocolError):  # an older release has no such route
+            self._exchange(await exchange_relay_list(session, url, offered))
 
     async def report_outages(self, driver: Driver) -> None:
         """Tell the state machine while other peers may be silent only because a relay is."""

@@ -8,7 +8,7 @@ import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 
-from geo_diloco.common.observability import EventLog, TaskProgress, compared_sizes
+from geo_diloco.common.observability import EventLog, Level, TaskProgress, compared_sizes
 from geo_diloco.common.retry import Backoff
 from geo_diloco.errors import DiskShortageError, TransferError
 from geo_diloco.manifest import Asset
@@ -16,7 +16,7 @@ from geo_diloco.protocol.messages import BlobRef
 from geo_diloco.runtime.storage.assets import AssetStore, ref_of
 from geo_diloco.runtime.storage.store import BlobStore
 from geo_diloco.runtime.transfer.context import TransferContext
-from geo_diloco.runtime.transfer.fetch import Source, fetch_blob
+from geo_diloco.runtime.transfer.fetch import Source, SourcesExhaustedError, fetch_blob
 
 PARALLEL_DOWNLOADS = 8
 FALLBACK_S = 2.0
@@ -43,6 +43,7 @@ class Downloader:
         self._transfers, self._log, self._find_mirrors = transfers, log, find_mirrors
         self._mirrors = [first]
         self._found_at = time.monotonic()
+        self._is_waiting = False
 
     async def fetch_assets(self, assets: Sequence[Asset], store: AssetStore) -> None:
         missing = await asyncio.to_thread(store.restore, assets)
@@ -82,13 +83,21 @@ class Downloader:
             sources = [Source(url, delay_s=i * FALLBACK_S, has_all=True) for i, url in enumerate(ordered)]
             try:
                 await fetch_blob(self._transfers, sources, ref, store, what=what)
+                self._is_waiting = False
                 return
             except TransferError as error:
                 if not await self._refresh():
-                    self._log.note(
-                        "download", f"waiting for a peer that has {what}: {error}", level="warning", cause=error
-                    )
+                    self._log_wait(what, error)
                     await backoff.wait()
+
+    def _log_wait(self, what: str, error: TransferError) -> None:
+        """Warn once until a download succeeds, and show only the first mirror's failure."""
+        failures = error.failures.values() if isinstance(error, SourcesExhaustedError) else ()
+        waiting = f"waiting for a peer that has {what}"
+        brief = f"{waiting}: {next(iter(failures), error)}"
+        level: Level = "debug" if self._is_waiting else "warning"
+        self._is_waiting = True
+        self._log.note("download", f"{waiting}: {error}", level=level, cause=error, brief=brief)
 
     async def _refresh(self) -> bool:
         """Look up the mirrors again, and return whether there is a new one."""

@@ -210,6 +210,26 @@ def test_a_released_member_trains_and_stands_by_in_a_group_with_several_relays(r
     run.check_chains_agree("north", "south", "owner")
 
 
+def test_a_run_without_a_group_goes_on_with_the_new_invite_once_its_only_relay_is_gone(run):
+    run.start_relays("a", "b")
+    run.start("owner", "start", "run.toml", "--run-dir", "owner", "--json", "--port", 0, *run.relay_flags("a"))
+    flags = "--no-train", "--run-dir", "one", "--port", 0
+    run.start("one", "join", run.wait_printed("owner")["invite"], *flags, *run.relay_flags("a"))
+    run.wait_said("one", "ready to take over")
+    run.stop("owner")
+    run.wait_said("one", "this peer is now the syncer")
+    run.kill("a")
+    run.stop("one")
+
+    run.start("owner", "start", "owner", "--json", *run.relay_flags("b"))
+    invite = run.wait_printed("owner")["invite"]
+    run.start("one", "join", invite, *flags)
+    run.learner("learner", invite)
+    run.wait_merged("learner")
+    run.wait_merged("owner")
+    run.check_chains_agree("owner", "one", "learner")
+
+
 def test_the_owners_relays_reach_the_standbys_and_learners_of_a_run_without_a_group(run):
     run.start_relays("a", "b", "c")
     run.start("owner", "start", "run.toml", "--run-dir", "owner", "--json", "--port", 0, *run.relay_flags("a", "b"))
