@@ -138,6 +138,7 @@ class Mixture:
         epoch, first = divmod(first_share, self._num_shares)
         before = epoch * self._lead.num_parts
         shares = [self._lead.parts_of(share, epoch) for share in range(first, self._num_shares)]
+        shares.sort(key=lambda parts: parts.start)  # a source with several passes in an epoch then ends one at a time
         backlogs = []
         for source, step in zip(self.sources, self._steps, strict=True):
             is_lead = source is self._lead

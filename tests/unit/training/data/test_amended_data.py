@@ -82,6 +82,12 @@ def test_new_shares_follow_the_weights_and_use_up_a_source_before_they_repeat_it
         assert not weight or len({row for row in earlier + between + later if row[0] == name}) == count * ROWS
 
 
+def test_a_source_with_several_passes_in_an_epoch_ends_one_before_the_next():
+    source = follow(mixture((1, 1, 0), (40, 10, 6)), (0, (0, 1, 0)))
+    rows = rows_of(source, range(2))
+    assert len(set(rows)) == len(rows) == 10 * ROWS
+
+
 def test_earlier_shares_stay_as_they_were_but_for_a_source_that_is_left_out():
     before = rows_of(mixture((3, 2, 1)), range(5))
     assert rows_of(follow(mixture((3, 2, 1)), (5, (1, 1, 5))), range(5)) == before
