@@ -119,14 +119,16 @@ def main() -> int:
     parser.add_argument("--keep", type=Path, help="a new folder in which to keep the peers' files and the samples")
     options = parser.parse_args()
     began = time.monotonic()
-    with kept_folder(options.keep, prefix="geo-diloco-soak-") as folder:
-        with Children(folder, settings={"keep_history": "false"}) as children:
-            rig = LongRig(folder, children)
-            rig.begin(tiny_manifest(), limit_s=START_LIMIT_S)
-            rig.merge(options.merges)
-            result = report(rig, options.merges) | {"minutes": round((time.monotonic() - began) / 60)}
-            print(json.dumps(result), flush=True)
-            rig.end()
+    with (
+        kept_folder(options.keep, prefix="geo-diloco-soak-") as folder,
+        Children(folder, settings={"keep_history": "false"}) as children,
+    ):
+        rig = LongRig(folder, children)
+        rig.begin(tiny_manifest(), limit_s=START_LIMIT_S)
+        rig.merge(options.merges)
+        result = report(rig, options.merges) | {"minutes": round((time.monotonic() - began) / 60)}
+        print(json.dumps(result), flush=True)
+        rig.end()
     return 0 if result["passed"] else 1
 
 

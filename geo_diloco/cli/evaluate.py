@@ -27,8 +27,8 @@ if TYPE_CHECKING:
     from geo_diloco.tools.answers.models import FoundModel
     from geo_diloco.tools.answers.predictions import WriteRecord
     from geo_diloco.tools.answers.questions import QuestionFile
-    from geo_diloco.tools.answers.text import TextFiles
     from geo_diloco.training.chat.prompting import Prompting
+    from geo_diloco.training.evaluation.text import TextFiles
     from geo_diloco.training.models.conversation import ChatModel
 
 QUESTION_OPTIONS = (
@@ -98,13 +98,13 @@ def _with_flags(message: str) -> str:
 
 def _find_text(file: str, trained: Prompting, request: RunRequest, *, wants_answers: bool) -> TextFiles | None:
     """Return None if questions are meant. Without --text, a table has those if the model was trained on some."""
-    from geo_diloco.tools.answers.text import TextFiles
+    from geo_diloco.tools.answers.text import find_text
 
     has_questions = wants_answers or any(getattr(request, name) is not None for name in QUESTION_OPTIONS)
     if has_questions and request.text is not None:
         raise ConfigError("--text measures a loss, and the other flags are for questions; give only one kind")
     try:
-        text = None if has_questions else TextFiles.find(file, request)
+        text = None if has_questions else find_text(file, request)
     except DataError as error:
         if request.text is None and request.token_dtype is None:
             return None  # the reader of questions knows more forms, and reports the same faults

@@ -41,7 +41,8 @@ class LabRun(GroupRun):
 
     def gather(self):
         for host, name in enumerate(RELAYS):
-            self.begin(name, "relay", self._network.address(host), "--state-dir", name, "--json")
+            own_state = {"XDG_STATE_HOME": str(self.root / name)}
+            self.begin(name, "relay", self._network.address(host), "--json", variables=own_state)
         self.create(*(word for name in RELAYS for word in ("--relay", self.wait_printed(name)["relay"])))
         for name in self.member_names:
             self.start_member(name)

@@ -18,7 +18,7 @@ from geo_diloco.runtime.storage.archive import SnapshotArchive
 from geo_diloco.runtime.wire.status import RunStatus
 from geo_diloco.tools.admin.amend import DURABLE_S, Proposal, send_amendment
 from geo_diloco.tools.admin.owner import OwnedRun, load_owned_run, open_finder
-from geo_diloco.tools.admin.snapshots import _unused_mark
+from geo_diloco.tools.admin.snapshots import unused_mark
 
 
 class _AlreadyFinished(Exception):
@@ -72,7 +72,7 @@ def _propose_end(run: OwnedRun, cooldown: int, status: RunStatus, manifest: RunM
         return Proposal(Changes(tokens=end))
     mark = max(1, status.tokens_total)
     if run.folder is not None:
-        mark = _unused_mark(SnapshotArchive(RunDir(run.folder).snapshots), mark)
+        mark = unused_mark(SnapshotArchive(RunDir(run.folder).snapshots), mark)
     rate = float(status.rules["learning_rate"].value)  # no plan may change it any more
     return Proposal(Changes(tokens=end, minutes=0.0, commits=0, learning_rate=rate, keep_at=mark, cooldown_from=mark))
 

@@ -67,7 +67,7 @@ def kept_usage(run_dir: Path) -> KeptInfo | None:
     """Return the disk that the folder's peer gives to kept snapshots, if it runs."""
     folder = serving_folder(run_dir)
     status = running_status(folder, read_manifest(folder).run_id())
-    return status and status.kept
+    return None if status is None else status.kept
 
 
 def keep_snapshot(run_dir: Path, *, key: Path | None, confirm: Callable[[str], bool]) -> str:
@@ -89,7 +89,7 @@ def keep_snapshot(run_dir: Path, *, key: Path | None, confirm: Callable[[str], b
             remedy="use `geo-diloco amend RUN --set keep_at=0`, keep this one, and then set keep_at again",
         )
     archive = SnapshotArchive(folder.snapshots)
-    mark = _unused_mark(archive, status.tokens_total)
+    mark = unused_mark(archive, status.tokens_total)
     amend(str(run_dir), [f"keep_at={mark}"], key=key, confirm=confirm)
     return _wait_kept(folder, archive, mark)
 
@@ -99,7 +99,7 @@ async def _syncers_status(run: OwnedRun) -> RunStatus:
         return (await wait_syncer(finder)).status
 
 
-def _unused_mark(archive: SnapshotArchive, tokens: int) -> int:
+def unused_mark(archive: SnapshotArchive, tokens: int) -> int:
     """A rollback changes the weights and not the tokens, so the same count may need a second snapshot."""
     used = archive.deleted_marks().union(*(each.marks for each in archive.records()))
     return next((mark for mark in range(tokens, 0, -1) if mark not in used), tokens)
