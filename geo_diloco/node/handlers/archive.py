@@ -15,6 +15,7 @@ import torch
 from torch import Tensor
 
 from geo_diloco.config import PeerConfig
+from geo_diloco.errors import BlobError
 from geo_diloco.manifest import RunManifest
 from geo_diloco.node.context import NodeContext
 from geo_diloco.node.resources.estimates import estimate
@@ -139,7 +140,10 @@ class Archiver:
 
     def keep_limit(self) -> int:
         """Return the bytes that kept snapshots may take: half of the space that the rest of the run leaves."""
-        room = self._marked_bytes() + self._ctx.store.free_bytes() - RESERVE_COPIES * self._size
+        try:
+            room = self._marked_bytes() + self._ctx.store.free_bytes() - RESERVE_COPIES * self._size
+        except BlobError:  # the disk can't be used
+            return 0
         return max(0, min(room // 2, KEPT_MAX * self._size))
 
     def can_keep(self) -> bool:

@@ -7,6 +7,8 @@ saves its own weights, which costs no traffic. One that was away copies the snap
 from __future__ import annotations
 
 import asyncio
+import math
+import threading
 import time
 from bisect import bisect_left
 from collections.abc import Iterable
@@ -28,17 +30,17 @@ from geo_diloco.protocol.messages import BlobRef, is_partly_restored
 from geo_diloco.runtime.driver import Driver
 from geo_diloco.runtime.net.client import Session, fetch_status
 from geo_diloco.runtime.storage.archive import ArchivedSnapshot, SnapshotArchive
-from geo_diloco.runtime.storage.disk import atomic_write
 from geo_diloco.runtime.storage.pieces import blob_ref
 from geo_diloco.runtime.transfer.sources import SourcePool
 from geo_diloco.runtime.wire.status import KeptInfo, RunStatus
 
-LATE_ENTRIES = 16
-"""Weights stand for a mark until this many entries, and two sweeps, have followed it."""
+LATE_COMMITS = 1
+SYNCER_LATE_COMMITS = 32
+"""Weights stand for a mark until this many commits have followed it. A standby that is later can copy the syncer's."""
 COPY_EVERY_S = 60.0
 LAST_ATTEMPTS = 3
 ANSWER_S = 10.0
-LIST_FILE = "kept.json"
+LISTS_KEPT = 4
 LIST_BYTES_MAX = 64 << 20
 _LIST = TypeAdapter(list[ArchivedSnapshot])
 
@@ -49,14 +51,36 @@ def reached_marks(spec: EvalSpec, tokens: int) -> set[int]:
     return {mark for mark in (multiple, spec.keep_at) if 0 < mark <= tokens}
 
 
-def is_on_time(mark: int, spec: EvalSpec, ledger: Ledger) -> bool:
-    """Return whether the ledger's weights are still those of a mark that it has reached."""
-    row = bisect_left(ledger.totals, mark, key=lambda each: each.tokens)
-    is_crossing_known = row < len(ledger.totals) and (row > 0 or ledger.totals[0].commits <= 1)
-    due_at = [ledger.totals[row].seq] if is_crossing_known else []
+def commits_since(mark: int, spec: EvalSpec, ledger: Ledger) -> float:
+    """Return the commits since a mark fell due, or infinity if the ledger does not reach back so far."""
+    totals = ledger.totals
+    due = bisect_left(totals, mark, key=lambda each: each.tokens)
     if mark == spec.keep_at and (ordered_at := amended_at(ledger.amended).get("keep_at")):
-        due_at.append(ordered_at)
-    return any(ledger.seq - seq <= LATE_ENTRIES + 2 * len(ledger.heads) for seq in due_at)
+        due = max(due, bisect_left(totals, ordered_at, key=lambda each: each.seq) - 1)
+    is_known = due < len(totals) and (due > 0 or totals[0].commits <= 1)
+    return ledger.num_commits - totals[due].commits if is_known else math.inf
+
+
+class _Listings:
+    """A `BlobOrigin` for the newest lists of kept snapshots. A status may still name an earlier one."""
+
+    def __init__(self) -> None:
+        self._lists: dict[str, bytes] = {}
+
+    def add(self, data: bytes) -> BlobRef:
+        ref = blob_ref(data)
+        earlier = [each for each in self._lists.items() if each[0] != ref.digest]
+        self._lists = dict([*earlier[1 - LISTS_KEPT :], (ref.digest, data)])
+        return ref
+
+    def size_of(self, digest: str) -> int | None:
+        data = self._lists.get(digest)
+        return None if data is None else len(data)
+
+    def read(self, digest: str) -> bytes:
+        if (data := self._lists.get(digest)) is None:
+            raise BlobError("this list of kept snapshots is out of date")
+        return data
 
 
 class KeepHandler:
@@ -78,6 +102,9 @@ class KeepHandler:
         """The marks that it has last saved, refused or missed."""
         self._info: KeptInfo | None = None
         self._refused = 0
+        self._listings = _Listings()
+        ctx.assets.blobs.origins.append(self._listings)
+        self._publishing = threading.Lock()
         self._saving = asyncio.Lock()
         self._copying = asyncio.Lock()
 
@@ -122,7 +149,8 @@ class KeepHandler:
             spec = self._driver.core.rules.evaluation
             tokens = ledger.tokens_total()
             reached = reached_marks(spec, tokens)
-            marks = {mark for mark in reached - self._passed if is_on_time(mark, spec, ledger)}
+            allowed = SYNCER_LATE_COMMITS if self._driver.core.serves else LATE_COMMITS
+            marks = {mark for mark in reached - self._passed if commits_since(mark, spec, ledger) <= allowed}
             self._passed = reached
             commit, thetas = await self._ctx.worker.begin(self._thetas)
             await asyncio.to_thread(self._publish)
@@ -169,21 +197,21 @@ class KeepHandler:
 
     def _publish(self) -> None:
         """Read the archive, and offer its kept snapshots and their list as blobs."""
-        kept = [each for each in self._archive.records() if each.marks]
-        self._held = self._archive.deleted_marks().union(*(each.marks for each in kept))
-        files = {blob.digest: self._archive.path(each, p) for each in kept for p, blob in enumerate(each.blobs)}
-        listing = _LIST.dump_json(kept)
-        ref = blob_ref(listing)
-        info = KeptInfo(count=len(kept), size=sum(each.size for each in kept), refused=self._refused)
-        with suppress(OSError, BlobError):
-            info = info.model_copy(update={"limit": self._archiver.keep_limit()})
-            if kept:
-                files[ref.digest] = self._archive.root / LIST_FILE
-                if not self._ctx.assets.blobs.has(ref):
-                    atomic_write(files[ref.digest], listing, syncs=False)
-                info = info.model_copy(update={"list_digest": ref.digest, "list_size": ref.size})
-        self._ctx.assets.blobs.files = {str(digest): path for digest, path in files.items()}
-        self._info = info
+        with self._publishing:
+            kept = [each for each in self._archive.records() if each.marks]
+            self._held = self._archive.deleted_marks().union(*(each.marks for each in kept))
+            self._ctx.assets.blobs.files = {
+                blob.digest: self._archive.path(each, p) for each in kept for p, blob in enumerate(each.blobs)
+            }
+            listing = self._listings.add(_LIST.dump_json(kept))
+            self._info = KeptInfo(
+                count=len(kept),
+                size=sum(each.size for each in kept),
+                limit=self._archiver.keep_limit(),
+                refused=self._refused,
+                list_digest=listing.digest,
+                list_size=listing.size,
+            )
 
     # ---- other servers' snapshots
 
@@ -227,7 +255,7 @@ class KeepHandler:
                 info = RunStatus.parse(await fetch_status(self._session, url)).kept
         except (TimeoutError, TransferError):
             return []
-        if info is None or not 0 < info.list_size <= LIST_BYTES_MAX:
+        if info is None or not info.count or not 0 < info.list_size <= LIST_BYTES_MAX:
             return []
         ref = BlobRef(Digest(info.list_digest), info.list_size)
         await self._sources.blob_from(url, ref)

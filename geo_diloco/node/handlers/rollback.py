@@ -170,6 +170,10 @@ class RollbackHandler:
         return extension if core.ledger.totals[-1].seq < extension.seq else None
 
     async def _log_jumps(self) -> None:
+        """After a restart, the ledger may still lack a rollback that the stored chain has."""
+        core = self._driver.core
+        stored_seq = core.election.best.rank.seq
+        await self._driver.wait_until(lambda: core.serves or core.ledger.seq >= stored_seq)
         warning = ""
         while True:
             previous, warning = warning, self.warning()

@@ -72,7 +72,7 @@ def _propose_end(run: OwnedRun, cooldown: int, status: RunStatus, manifest: RunM
         return Proposal(Changes(tokens=end))
     mark = max(1, status.tokens_total)
     if run.folder is not None:
-        mark = unused_mark(SnapshotArchive(RunDir(run.folder).snapshots), mark)
+        mark = unused_mark(SnapshotArchive(RunDir(run.folder).snapshots), status)
     rate = float(status.rules["learning_rate"].value)  # no plan may change it any more
     return Proposal(Changes(tokens=end, minutes=0.0, commits=0, learning_rate=rate, keep_at=mark, cooldown_from=mark))
 

@@ -89,7 +89,7 @@ def keep_snapshot(run_dir: Path, *, key: Path | None, confirm: Callable[[str], b
             remedy="use `geo-diloco amend RUN --set keep_at=0`, keep this one, and then set keep_at again",
         )
     archive = SnapshotArchive(folder.snapshots)
-    mark = unused_mark(archive, status.tokens_total)
+    mark = unused_mark(archive, status)
     amend(str(run_dir), [f"keep_at={mark}"], key=key, confirm=confirm)
     return _wait_kept(folder, archive, mark)
 
@@ -99,9 +99,12 @@ async def _syncers_status(run: OwnedRun) -> RunStatus:
         return (await wait_syncer(finder)).status
 
 
-def unused_mark(archive: SnapshotArchive, tokens: int) -> int:
-    """A rollback changes the weights and not the tokens, so the same count may need a second snapshot."""
+def unused_mark(archive: SnapshotArchive, status: RunStatus) -> int:
+    """Return a `keep_at` that is due now. After a rollback or a refusal, the same tokens need a second one."""
     used = archive.deleted_marks().union(*(each.marks for each in archive.records()))
+    if in_force := status.rules.get("keep_at"):
+        used.add(int(in_force.value))
+    tokens = max(1, status.tokens_total)
     return next((mark for mark in range(tokens, 0, -1) if mark not in used), tokens)
 
 
