@@ -129,8 +129,7 @@ class Node(ABC):
         self.core = driver.core
         self.locator = PeerLocator(ctx, driver, directory, book, transfers, hello.address)
         self.relays = known_relays(transfers.session)
-        invited = ctx.invite.contacts if ctx.invite else ()
-        self.relays.contacts = lambda: (*self.locator.relayed_addresses(), *book.known.addresses, *invited)
+        self.relays.contacts = lambda: self._relayed_contacts(book)
         self.sources = sources = _source_pool(ctx, transfers, self.locator)
         self.follower = FollowerHandler(ctx, driver, sources, ResyncHandler(ctx, driver, sources))
         self.links = Links(
@@ -170,6 +169,10 @@ class Node(ABC):
         ctx.store.on_damaged = self._blob_damaged
         self._elector = ElectorHandler(ctx, driver, self.links, sources)
         self.description = DescriptionHandler(ctx, self.core, transfers.session, self._syncer_connection)
+
+    def _relayed_contacts(self, book: ContactBook) -> tuple[str, ...]:
+        invited = self.ctx.invite.contacts if self.ctx.invite else ()
+        return (*self.locator.relayed_addresses(), *book.known.addresses, *invited)
 
     def _syncer_connection(self) -> tuple[int, str]:
         urls = self.sources.urls()
