@@ -9,6 +9,7 @@ from geo_diloco.common.general_prompts import answered_rightly
 from geo_diloco.manifest import EvalSpec, ModelSpec, RunManifest
 from geo_diloco.node.endpoints import Endpoints
 from geo_diloco.node.folder.samples import read_samples
+from geo_diloco.node.handlers.names import NameBook
 from geo_diloco.numerics.fragments import Layout, TensorSpec
 from geo_diloco.protocol.messages import EvaluationRequest, LearnerLoss
 from geo_diloco.runtime.server.responses import Refusal
@@ -31,6 +32,7 @@ class Syncer:
         self.folder = ctx.run_dir
         self.core = self
         self._asked = ()
+        self.links = SimpleNamespace(names=NameBook())
         self._endpoints = Endpoints(ctx, SimpleNamespace(bandwidth=BandwidthLimits()), None)
         self._endpoints.begin(self)
         self.keeper = self._endpoints.evaluation.answers

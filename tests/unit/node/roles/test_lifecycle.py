@@ -72,7 +72,8 @@ def test_shutdown_order(tmp_path: Path, kind: str, expected: list[str]) -> None:
                 ctx, parts._transfers, parts._book, directory, parts._endpoints, parts._data, parts._evaluation
             )
         else:
-            transfers = SimpleNamespace(session=None, close=None)
+            session = SimpleNamespace(connector=SimpleNamespace(relays=SimpleNamespace()))
+            transfers = SimpleNamespace(session=session, close=None)
             join = SimpleNamespace(transfers=transfers, book=None, directory=directory)
             node = OutboundNode(ctx, join, TrainingControl(), None)
         node._ready_to_leave.set()
