@@ -10,6 +10,7 @@ from geo_diloco.common.retry import Backoff
 from geo_diloco.errors import (
     ConfigError,
     ConsentError,
+    ExcludedError,
     GeoDilocoError,
     InviteError,
     LayoutError,
@@ -64,7 +65,8 @@ class Attempts:
 
     def _is_final(self, failure: GeoDilocoError) -> bool:
         is_unsuited = not self._checkpoints and isinstance(failure, UserError)
-        if isinstance(failure, _FINAL) or (is_unsuited and isinstance(failure, _FINAL_AT_FIRST)):
+        is_refused = isinstance(failure, _FINAL) and not isinstance(failure, ExcludedError)  # which a pardon ends
+        if is_refused or (is_unsuited and isinstance(failure, _FINAL_AT_FIRST)):
             return True
         return self._is_job and self.failures >= (JOB_FIRST_ATTEMPTS if is_unsuited else JOB_ATTEMPTS)
 

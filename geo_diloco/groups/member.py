@@ -21,6 +21,7 @@ from geo_diloco.errors import (
     DataError,
     DirectoryError,
     DiskShortageError,
+    ExcludedError,
     GeoDilocoError,
     LayoutError,
     ModelError,
@@ -77,6 +78,7 @@ _TOLD_TO_OWNER: dict[type, str] = {
     ModelError: "its model can't be built or trained on this machine; compare the versions of transformers",
     LayoutError: "its model has other tensors on this machine; compare the versions of transformers",
     RunDirError: "this machine's folder for it is full, damaged or not writable",
+    ExcludedError: "it has excluded this machine for bad work; `geo-diloco pardon RUN NAME` lets it back",
     RefusedError: "it refused this machine, or needs a newer release of geo-diloco on it",
     GeoDilocoError: "its learner failed on this machine, or was killed for lack of memory",
 }
@@ -468,7 +470,7 @@ class GroupMember:
         if wait_s is None:
             self._skip(_reason_for_owner(failure), failure)
             return
-        if isinstance(failure, UserError) or self._attempts.failures >= ATTEMPTS:
+        if isinstance(failure, UserError | ExcludedError) or self._attempts.failures >= ATTEMPTS:
             self._why_skipped = f"{_reason_for_owner(failure)}; it keeps trying while the run lasts"
         self.tell(f"{failure} ({failure.code}); trying again in {wait_s:.0f} s")
 

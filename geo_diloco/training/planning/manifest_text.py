@@ -32,6 +32,7 @@ def manifest_text(manifest: RunManifest, heading: str, epoch_tokens: int) -> str
     passes = "of all learners together" if manifest.data.own else epochs_text(manifest.stop.tokens / epoch_tokens)
     if not manifest.stop.tokens:
         passes = "no limit, until `finish --cooldown`"
+    election = _changed_lines(manifest.election, "lease_seconds", "electors", "one_machine")
     adapts = manifest.adaptive or AdaptiveSpec()
     lines = [
         f"# {heading}",
@@ -67,6 +68,7 @@ def manifest_text(manifest: RunManifest, heading: str, epoch_tokens: int) -> str
         _line("sequences", manifest.evaluation.sequences),
         *_changed_lines(manifest.evaluation, "keep_every", "prompts"),
         '# prompts = ["Who are you?"]  # the dashboard shows how the answers change',
+        *(("\n[election]", *election) if election else ()),
         *(_adaptive_lines(manifest.adaptive) if manifest.adaptive else ()),
     ]
     return "\n".join(filter(None, lines)) + "\n"

@@ -555,6 +555,7 @@ def _with_settings_of(earlier: RunManifest, manifest: RunManifest, wishes: Recip
         inner=replace(earlier.inner, learning_rate=wishes.learning_rate or earlier.inner.learning_rate),
         sync=earlier.sync,
         outer=earlier.outer,
+        election=earlier.election,
         evaluation=replace(earlier.evaluation, keep_at=0),
     )
 

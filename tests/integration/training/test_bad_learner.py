@@ -52,12 +52,13 @@ class AttackedRun(Run):
         return sum(each.peer == peer for commit in commits for each in commit.participants)
 
 
-def test_a_bad_learner_is_excluded_with_a_reason_until_the_owner_pardons_it(tmp_path: Path) -> None:
+def test_a_bad_learner_is_excluded_with_a_reason_until_the_owner_pardons_it(tmp_path: Path, monkeypatch) -> None:
     with closing(AttackedRun(tmp_path)) as run:
         run.start_founder()
         run.start_learner(1)
         run.start_learner(2)
         run.wait_training(1, 2)
+        monkeypatch.setenv("GEO_DILOCO_NAME", "west")
         run.start_learner(3)
         run.wait(lambda: run.learners[3].poll() is not None, "the exclusion")
         console = (tmp_path / "learner-3.log").read_text()
@@ -72,12 +73,14 @@ def test_a_bad_learner_is_excluded_with_a_reason_until_the_owner_pardons_it(tmp_
         run.is_attacked = False
         run.founder.terminate()
         run.founder.wait()
+        monkeypatch.delenv("GEO_DILOCO_NAME")
         run.start_founder()
+        monkeypatch.setenv("GEO_DILOCO_NAME", "west")
         run.start_learner(3)
         run.wait(lambda: run.learners[3].poll() is not None, "the refusal after a restart")
         assert run.learners[3].returncode == 4
 
-        pardon = [PYTHON, "-m", "geo_diloco", "pardon", tmp_path / "founder", bad["peer"][:8]]
+        pardon = [PYTHON, "-m", "geo_diloco", "pardon", tmp_path / "founder", "west"]
         subprocess.run(pardon, check=True)
         before = run.num_merged(bad["peer"])
         run.start_learner(3)

@@ -39,6 +39,7 @@ def test_a_snapshot_needs_a_run(tmp_path):
 @pytest.mark.slow
 @pytest.mark.usefixtures("direct_peers")
 def test_the_next_stage_has_the_amended_settings_and_says_what_differs(first, tmp_path):
+    first.write_text(first.read_text() + "[election]\none_machine = true\n")
     with geo_diloco.found(first, run_dir=tmp_path / "founder"):
         amend(str(tmp_path / "founder"), ["learning_rate=0.0077", "keep_every=2M", "batch_size=5"])
     earlier = load_manifest(first)
@@ -49,6 +50,7 @@ def test_the_next_stage_has_the_amended_settings_and_says_what_differs(first, tm
     assert later.inner == replace(earlier.inner, learning_rate=0.0077)
     assert (later.inner.optimizer, later.data.batch_size) == ("muon", 5)
     assert (later.sync, later.outer, later.evaluation.keep_every) == (earlier.sync, earlier.outer, 2_000_000)
+    assert later.election.one_machine
     assert later.adaptive == replace(earlier.adaptive, learning_rate=None, batch_size=None)
     assert later.rules().is_from_scratch and not later.model.from_scratch
     assert json.loads(next(tmp_path.glob("next-from-*/geo_diloco.json")).read_text())["commit"] == 0

@@ -9,6 +9,7 @@ from geo_diloco.errors import (
     ConfigError,
     ConsentError,
     DataError,
+    ExcludedError,
     GeoDilocoError,
     RefusedError,
     ResourceError,
@@ -44,7 +45,9 @@ def wait_after(failure, bench, clock):
     pytest.fail("the member has given up")
 
 
-@pytest.mark.parametrize("kind", [GeoDilocoError, ResourceError, RunDirError, DataError, ConfigError, ConsentError])
+@pytest.mark.parametrize(
+    "kind", [GeoDilocoError, ResourceError, RunDirError, DataError, ConfigError, ConsentError, ExcludedError]
+)
 def test_the_delay_grows_until_a_new_checkpoint_appears(tmp_path, monkeypatch, clock, kind):
     bench = Bench(tmp_path, monkeypatch)
     bench.tell(GroupStage.TRAINING)

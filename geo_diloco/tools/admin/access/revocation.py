@@ -77,7 +77,7 @@ async def _publish_revocation(
 
 async def _pardon(owner: OwnerFolder, target: str) -> dict[str, Any]:
     async with publishing(owner) as publisher:
-        peers, keys = _resolve(publisher, target)
+        peers, keys = _resolve(publisher, _id_of_suspect(publisher, target))
         policy = owner.policy
         if keys and keys[-1] not in policy.revoked_invites:
             raise ConfigError(f"invite {target!r} is not revoked; to pardon a learner, give its id from `status`")
@@ -92,6 +92,22 @@ async def _pardon(owner: OwnerFolder, target: str) -> dict[str, Any]:
         state = await publisher.publish(policy)
     name, notes = target if keys else None, ["a peer that has exited must join again, with a valid invite"]
     return {"state": state, "serial": owner.policy.serial, "peers": peers, "name": name, "notes": notes}
+
+
+def _id_of_suspect(publisher: PolicyPublisher, target: str) -> str:
+    """Return the id of the one suspect or excluded learner of this name, or else `target`.
+
+    Learners choose their own names, so an invite's name comes first.
+    """
+    is_invite = any(each.name == target for each in publisher.owner.invites)
+    statuses = [each.status for each in publisher.servers]
+    named = {
+        each.peer
+        for status in statuses
+        for each in status.standings
+        if target in (each.host, status.names.get(each.peer))
+    }
+    return named.pop() if len(named) == 1 and not is_invite else target
 
 
 def _resolve(publisher: PolicyPublisher, target: str) -> tuple[list[PeerId], list[str]]:
