@@ -92,7 +92,7 @@ def amend(
     """
     run = load_owned_run(where, key, contacts)
     _parse_settings(settings)
-    if run.folder is not None and (ended := ended_status(run.run, [RunDir(run.folder)])) and ended.end_is_durable:
+    if ended := recorded_end(run):
         raise _finished_error(run, ended, settings)
 
     def propose(status: RunStatus, manifest: RunManifest) -> Proposal:
@@ -145,11 +145,17 @@ async def _send(
         except TransferError:
             if not wait:  # otherwise `_wait_durable` sends it again
                 raise
-        rules = await _wait_durable(finder, run, order, signed) if wait else None
+        rules = await _wait_durable(finder, run, order, signed, syncer.status.seq) if wait else None
     warnings = [*cautions, *_warnings(changes, syncer.status)]
     if ejection:
         warnings.append(ejection)
     return {"number": order.number, "given": list(changes.given()), "rules": rules, "warnings": warnings}
+
+
+def recorded_end(run: OwnedRun) -> RunStatus | None:
+    """Return the last status of a run whose folder knows that it has finished."""
+    status = None if run.folder is None else ended_status(run.run, [RunDir(run.folder)])
+    return status if status is not None and status.end_is_durable else None
 
 
 def _finished_error(run: OwnedRun, status: RunStatus, settings: Sequence[str]) -> ConfigError:
@@ -325,8 +331,14 @@ def _warnings(changes: Changes, status: RunStatus) -> list[str]:
 # ---- confirmation ------------------------------------------------------------------------------------------------
 
 
+def _has_changes(status: RunStatus, changes: Changes, after_seq: int) -> bool:
+    """A folder's status lists no amendments, but says where each setting was last amended."""
+    rules = [status.rules.get(name) for name in changes.given()]
+    return all(rule is not None and (rule.amended_at or 0) > after_seq for rule in rules)
+
+
 async def _wait_durable(
-    finder: VerifyingFinder, run: OwnedRun, order: AmendmentOrder, signed: str
+    finder: VerifyingFinder, run: OwnedRun, order: AmendmentOrder, signed: str, after_seq: int
 ) -> Mapping[str, Any]:
     """Wait until the amendment is durable, and return the rules in force. Resend it to any new syncer."""
     limit_s = finder.scaled(DURABLE_S)
@@ -342,6 +354,8 @@ async def _wait_durable(
                 raise RefusedError(f"the run finished before amendment {order.number} was in force")
             with contextlib.suppress(TransferError):  # it may have the order already, or no longer be the syncer
                 await send_order(finder.session, syncer.url, run, "amend", signed)
+        elif (ended := recorded_end(run)) and _has_changes(ended, order.changes, after_seq):
+            return {name: rule.model_dump() for name, rule in ended.rules.items()}  # a group's syncer leaves at once
         await asyncio.sleep(POLL_S)
     raise TransferError(
         f"amendment {order.number} is not durable after {limit_s:.0f} s: a majority of the electors does not answer, "

@@ -10,13 +10,12 @@ from pathlib import Path
 
 from geo_diloco.errors import ConfigError, TransferError
 from geo_diloco.manifest import RunManifest
-from geo_diloco.node.folder.finished import ended_status
 from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.node.search import POLL_S
 from geo_diloco.protocol.amendments import AMENDABLE, Changes
 from geo_diloco.runtime.storage.archive import SnapshotArchive
 from geo_diloco.runtime.wire.status import RunStatus
-from geo_diloco.tools.admin.amend import DURABLE_S, Proposal, send_amendment
+from geo_diloco.tools.admin.amend import DURABLE_S, Proposal, recorded_end, send_amendment
 from geo_diloco.tools.admin.owner import OwnedRun, load_owned_run, open_finder
 from geo_diloco.tools.admin.snapshots import unused_mark
 
@@ -40,7 +39,7 @@ def finish(
     """
     run = load_owned_run(where, key, contacts)
     try:
-        if _recorded_end(run):
+        if recorded_end(run):
             raise _AlreadyFinished
         done = send_amendment(run, partial(_propose_end, run, cooldown), wait=True, limit_s=None, confirm=confirm)
     except _AlreadyFinished:
@@ -95,11 +94,6 @@ def _check_can_cool(status: RunStatus, manifest: RunManifest) -> None:
         )
 
 
-def _recorded_end(run: OwnedRun) -> RunStatus | None:
-    status = None if run.folder is None else ended_status(run.run, [RunDir(run.folder)])
-    return status if status is not None and status.end_is_durable else None
-
-
 async def _wait_finished(run: OwnedRun) -> RunStatus:
     """Wait for as long as a syncer answers, since it limits the closing round's time itself."""
     async with open_finder(run) as finder:
@@ -109,7 +103,7 @@ async def _wait_finished(run: OwnedRun) -> RunStatus:
                 answered_at = time.monotonic()
                 if syncer.status.finished:
                     return syncer.status
-            elif ended := _recorded_end(run):
+            elif ended := recorded_end(run):
                 return ended
             await asyncio.sleep(POLL_S)
     raise TransferError("the order to finish is in force, but no syncer confirms the end; see `geo-diloco status`")
