@@ -18,7 +18,7 @@ from geo_diloco.common.wording import text_of
 from geo_diloco.config import changed_manifest
 from geo_diloco.config.quantities import num_tokens
 from geo_diloco.config.validation import named as printable
-from geo_diloco.errors import ConfigError, RefusedError, TransferError
+from geo_diloco.errors import ConfigError, RefusedError, RemoteProtocolError, TransferError
 from geo_diloco.manifest import BranchId, CodecSpec, RunManifest
 from geo_diloco.manifest.codec_defaults import SPARSE_DOWN, SPARSE_UP, with_codec_defaults
 from geo_diloco.manifest.codecs import DENSITY_MAX, DENSITY_MIN
@@ -35,10 +35,13 @@ from geo_diloco.protocol.amendments import (
     why_not_data,
 )
 from geo_diloco.protocol.reasons import Why
+from geo_diloco.runtime.net.client import fetch_status
 from geo_diloco.runtime.wire.signed import seal_amendment
 from geo_diloco.runtime.wire.status import RuleInfo, RunStatus
 from geo_diloco.tools.admin.ejection import declined_error, ejection_warning
+from geo_diloco.tools.admin.locate import LocatedPeer
 from geo_diloco.tools.admin.owner import (
+    ANSWER_S,
     OwnedRun,
     VerifyingFinder,
     load_owned_run,
@@ -134,22 +137,33 @@ async def _send(
     async with open_finder(run) as finder:
         syncer = await wait_syncer(finder, limit_s=limit_s)
         finder.check_owner(run.identity)
-        changes, cautions = propose(syncer.status, finder.manifest)
-        ejection = ejection_warning(finder.manifest, syncer.status, changes)
+        status = await _newest_status(finder, syncer)
+        changes, cautions = propose(status, finder.manifest)
+        ejection = ejection_warning(finder.manifest, status, changes)
         if ejection and not may_eject:
             raise _WouldEject(ejection)
-        order = _next_order(run, syncer.status, changes)
+        order = _next_order(run, status, changes)
         signed = seal_amendment(order, run.identity)
         try:
             await send_order(finder.session, syncer.url, run, "amend", signed)
         except TransferError:
             if not wait:  # otherwise `_wait_durable` sends it again
                 raise
-        rules = await _wait_durable(finder, run, order, signed, syncer.status.seq) if wait else None
-    warnings = [*cautions, *_warnings(changes, syncer.status)]
+        rules = await _wait_durable(finder, run, order, signed, status.seq) if wait else None
+    warnings = [*cautions, *_warnings(changes, status)]
     if ejection:
         warnings.append(ejection)
     return {"number": order.number, "given": list(changes.given()), "rules": rules, "warnings": warnings}
+
+
+async def _newest_status(finder: VerifyingFinder, syncer: LocatedPeer) -> RunStatus:
+    """The search may have waited for silent peers, and a cooldown counts from the tokens in this status."""
+    with contextlib.suppress(TimeoutError, TransferError, RemoteProtocolError):
+        async with asyncio.timeout(finder.request_s(ANSWER_S)):
+            status = finder.read_status(syncer.url, await fetch_status(finder.session, syncer.url))
+        if (status.peer, status.role, status.term) == (syncer.status.peer, "syncer", syncer.status.term):
+            return status
+    return syncer.status
 
 
 def recorded_end(run: OwnedRun) -> RunStatus | None:
