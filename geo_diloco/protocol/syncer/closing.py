@@ -236,8 +236,12 @@ class Closing:
         return self._closes_early and rules.stop.tokens > 0 and len(learners) >= rules.sync.quorum
 
     def _remaining_tokens(self, expected: list[Member]) -> int:
+        """A learner's rate follows the merged tokens, so in a cooldown it trains on until those reach the budget."""
+        rules = self._rounds.rules
+        if rules.cooldown.cooldown_from:
+            return rules.stop.tokens
         reporting = [member for member in expected if member.obeys_limits]
-        return self._rounds.rules.stop.tokens - trained_tokens(self._ledger, self._inbox, reporting)
+        return rules.stop.tokens - trained_tokens(self._ledger, self._inbox, reporting)
 
     def _tokens_to_divide(self, reporting: list[Member]) -> int:
         """Limits count from the learners' reports, so work that was merged ahead of those is still part of them.

@@ -196,7 +196,7 @@ class RulesChecker(DurableEntryChecker):
             return
         self._seen[process.boot] = number
         rules = process.core.status(process.local_time()).rules
-        sections = (rules.stop, rules.outer, rules.sync, rules)
+        sections = (rules.stop, rules.outer, rules.sync, rules.cooldown, rules)
         for name, value in self._in_force[number].items():
             held = next(getattr(section, name) for section in sections if hasattr(section, name))
             assert held == value, f"host {process.host.index} uses {name} {held} instead of {value}"

@@ -50,7 +50,7 @@ def finish(
     if not cooldown:
         return "the run ends once the learners' last work is merged: see `geo-diloco status`"
     return (
-        f"the learning rate now falls to zero, and the run ends at {done['rules']['tokens']['value']:,} tokens. The "
+        f"the learning rate now falls to zero, and the run ends after {done['rules']['tokens']['value']:,} tokens. The "
         "servers keep a snapshot from before the cooldown, from which `geo-diloco extend` can go on"
     )
 
