@@ -2,7 +2,7 @@
 
     python -m benchmarks.long_soak --merges 100000
 
-A founder, two standbys and a learner merge a model of a few thousand parameters, several times a step. The syncer is
+A founder, a standby and a learner merge a model of a few thousand parameters, several times a step. The syncer is
 killed and restarted at 10%, 25% and 40% of the merges, so that every process then lives through more than half of them.
 Prints one JSON object; the exit status is 1 if a check fails.
 
@@ -33,7 +33,7 @@ from geo_diloco.manifest import EvalSpec, RunManifest
 from geo_diloco.runtime.storage.disk import used_bytes
 
 KILLS_AT = (0.1, 0.25, 0.4)
-FRAGMENTS = 8
+FRAGMENTS = 16
 PACE_MS = 200
 SAMPLE_S = 5.0
 SAMPLES = 400
@@ -45,17 +45,18 @@ Usage = tuple[int, int, int]
 def tiny_manifest() -> RunManifest:
     """Return a run that merges every fragment in every step."""
     shape = {"hidden_size": 8, "intermediate_size": 8, "num_attention_heads": 1, "num_key_value_heads": 1}
-    run = long_demo(num_hidden_layers=1, **shape)
+    run = long_demo(num_hidden_layers=2, **shape)
     return replace(
         run,
         data=replace(run.data, sequence_length=16, batch_size=1),
         inner=replace(run.inner, learning_rate=3e-4),
-        sync=replace(run.sync, interval_steps=1, num_fragments=FRAGMENTS),
+        sync=replace(run.sync, interval_steps=1, num_fragments=FRAGMENTS, rounds_in_flight_max=FRAGMENTS),
         evaluation=EvalSpec(every_seconds=10.0, sequences=2),
     )
 
 
 class LongRig(SoakRig):
+    servers = REACHABLE[:2]
     learners = LEARNERS[:1]
 
     def __init__(self, folder: Path, children: Children) -> None:
@@ -77,7 +78,7 @@ class LongRig(SoakRig):
             time.sleep(1.0 if is_due or self._killed_at else SAMPLE_S)
 
     def _record_usage(self) -> None:
-        for name in (*REACHABLE, *self.learners):
+        for name in (*self.servers, *self.learners):
             with suppress(psutil.Error):
                 memory = sample(self._running[name].pid).memory_bytes
                 self.usage[name].append((self.commits, memory, used_bytes(self._folder / name)))

@@ -136,7 +136,7 @@ class SoakRig(FailoverRig):
         self.longest_gap_s = max(self.longest_gap_s, now - self._committed_at)
         if now - self._committed_at > WAIT_LIMIT_S:
             raise LoggedFailure(f"no commit for {WAIT_LIMIT_S:.0f} s; the logs are in {self._folder}")
-        for name in (*REACHABLE, *self.learners):
+        for name in (*self.servers, *self.learners):
             with suppress(psutil.Error):
                 self.samples[name].append(sample(self._running[name].pid))
         try:

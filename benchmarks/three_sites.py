@@ -1,7 +1,7 @@
 """Pretrain a model on three sites as a group, while the syncer's site or the relays fail. Needs root.
 
     python -m benchmarks.three_sites faults calm
-    python -m benchmarks.three_sites relays outage steady
+    python -m benchmarks.three_sites relays outage steady planned
 
 Each site is behind NAT, with round trips of 150 ms, 0.5% loss and 20 Mbit/s up, and meets the others at a relay. The
 first has the owner and a member. The others each have a trusted member, and the last of them is a torchrun job of two
@@ -10,7 +10,8 @@ until another site has made a merge durable.
 
 The arms of the second command have two relays, and a constant rate that a cooldown ends. A run with a budget would let
 a site train through only a 25th of it. `relays` kills and freezes each relay in turn, and then replaces one. `outage`
-kills both for five minutes, and `steady` has no fault.
+kills both for five minutes, and `steady` has no fault. For comparison, `planned` has the same tokens as its budget, and
+the manifest's own schedule.
 """
 
 from __future__ import annotations
@@ -165,14 +166,14 @@ async def _own_status(folder: RunDir) -> dict[str, Any]:
         return await fetch_status(session, read_ports(folder).url)
 
 
-def gather(group: Group, *relays: str) -> None:
+def gather(group: Group, *relays: str, pace_ms: int = PACE_MS) -> None:
     for name in relays:
         group.start_relay(name)
     invite = group.create(*relays)
     ranks = "-m", "torch.distributed.run", "--nproc-per-node=2", "--master-addr=127.0.0.1"
     members = []
     for site, host in SITES.items():
-        words = "join", invite, "--name", site, "--pace", PACE_MS, *(("--parallel", "fsdp") if site == "c" else ())
+        words = "join", invite, "--name", site, "--pace", pace_ms, *(("--parallel", "fsdp") if site == "c" else ())
         members.append(group.start(host, site, *words, launcher=ranks if site == "c" else ()))
     for each in members:
         group.wait_text(each, "waiting for runs")
@@ -201,11 +202,20 @@ def bring_fault(group: Group, fault: str, owner: Child) -> float:
     return round(seconds, 1)
 
 
-def measure(root: Path, faults: tuple[str, ...]) -> dict[str, Any]:
+def write_manifest(root: Path, tokens: int) -> Path:
+    """Without `tokens`, the run has a constant rate and no end."""
     root.mkdir(parents=True)
     text = re.sub(r"(?m)^minutes = .*", "minutes = 0", manifest_template())
-    (root / "pretrain.toml").write_text(re.sub(r"(?m)^tokens = .*", f"tokens = {TOKENS}", text))
-    words = "start", root / "pretrain.toml", "--group", "lab"
+    text = re.sub(r"(?m)^tokens = .*", f"tokens = {tokens}", text)
+    if not tokens:
+        text = re.sub(r"(?m)^schedule = .*", 'schedule = "constant"', text)
+    path = root / "pretrain.toml"
+    path.write_text(text)
+    return path
+
+
+def measure(root: Path, faults: tuple[str, ...]) -> dict[str, Any]:
+    words = "start", write_manifest(root, TOKENS), "--group", "lab"
     with ExitStack() as stack:
         network = stack.enter_context(Internet(DATA_CENTRE, *[Site(nat=True)] * len(SITES)))
         group = Group(root, network, stack.enter_context(Children(root)))
@@ -278,15 +288,13 @@ def fail_each_relay(group: Group) -> dict[str, Any]:
     return results
 
 
-def measure_relays(root: Path, arm: str, tokens: int) -> dict[str, Any]:
-    root.mkdir(parents=True)
-    text = re.sub(r"(?m)^minutes = .*", "minutes = 0", manifest_template())
-    (root / "pretrain.toml").write_text(re.sub(r"(?m)^schedule = .*", 'schedule = "constant"', text))
+def measure_relays(root: Path, arm: str, tokens: int, pace_ms: int) -> dict[str, Any]:
+    manifest = write_manifest(root, tokens if arm == "planned" else 0)
     with ExitStack() as stack:
         network = stack.enter_context(Internet(DATA_CENTRE, *[Site(nat=True)] * len(SITES), DATA_CENTRE))
         group = Group(root, network, stack.enter_context(Children(root)))
-        gather(group, "first", "second")
-        owner = group.start(SITES["a"], "owner", "start", root / "pretrain.toml", "--group", "lab")
+        gather(group, "first", "second", pace_ms=pace_ms)
+        owner = group.start(SITES["a"], "owner", "start", manifest, "--group", "lab")
         group.wait(group.healthy_syncer)
         faults = fail_each_relay(group) if arm == "relays" else {}
         if arm == "outage":
@@ -297,8 +305,9 @@ def measure_relays(root: Path, arm: str, tokens: int) -> dict[str, Any]:
             merged = max((each.get("tokens_total", 0) for each in group.statuses().values()), default=0)
         agree = group.chains_agree()
         folder = group.servers()["a"]
-        with network.inside(SITES["a"]):
-            finish(str(folder), cooldown=max(tokens - merged, round(COOLDOWN_SHARE * tokens / 2)))
+        if arm != "planned":
+            with network.inside(SITES["a"]):
+                finish(str(folder), cooldown=max(tokens - merged, round(COOLDOWN_SHARE * tokens / 2)))
         group.wait(lambda: owner.status is not None)
         status = folder_status(folder)
     loss = round(status["heldout"][-1][1], 4)
@@ -307,8 +316,9 @@ def measure_relays(root: Path, arm: str, tokens: int) -> dict[str, Any]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("arms", choices=("faults", "calm", "relays", "outage", "steady"), nargs="+")
+    parser.add_argument("arms", choices=("faults", "calm", "relays", "outage", "steady", "planned"), nargs="+")
     parser.add_argument("--tokens", type=int, default=ENDLESS_TOKENS, help="of the arms with two relays")
+    parser.add_argument("--pace", type=int, default=PACE_MS, help="their milliseconds for each step")
     parser.add_argument("--keep", type=Path, help="keep the runs in this folder")
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as scratch:
@@ -317,7 +327,7 @@ def main() -> None:
             if arm in ("faults", "calm"):
                 result = measure(root, FAULTS if arm == "faults" else ())
             else:
-                result = measure_relays(root, arm, options.tokens)
+                result = measure_relays(root, arm, options.tokens, options.pace)
             print(json.dumps({"arm": arm, **result}), flush=True)
 
 

@@ -80,6 +80,7 @@ def measure_failover(*, num_kills: int, num_handovers: int, keep: Path | None, s
 class FailoverRig:
     """Start, kill and poll the processes of the failover benchmark."""
 
+    servers: tuple[str, ...] = REACHABLE
     learners: tuple[str, ...] = LEARNERS
 
     def __init__(self, folder: Path, children: Children) -> None:
@@ -93,7 +94,7 @@ class FailoverRig:
         run = replace(run, election=ElectionSpec(one_machine=True))
         self._running["founder"], info = start_founder(self._children, self._folder, run, limit_s=limit_s)
         self._invite = info["invite"]
-        for name in (*REACHABLE[1:], *self.learners):
+        for name in (*self.servers[1:], *self.learners):
             self._start(name)
         self._children.wait_until(lambda: not self.why_unhealthy(), self.why_unhealthy, limit_s=limit_s)
 
@@ -135,7 +136,7 @@ class FailoverRig:
         finally:
             process.send_signal(signal.SIGCONT)
         self._wait_committing(previous="", commits_before=(before.commits or 0) + len(before.versions))
-        return max(self.status(each).term for each in REACHABLE) - before.term
+        return max(self.status(each).term for each in self.servers) - before.term
 
     def hand_over(self) -> Change:
         """Make the syncer hand over to a standby of its choice, and wait for that peer's first commit."""
@@ -152,7 +153,7 @@ class FailoverRig:
         killed = self._children.end(learners, signal.SIGTERM, limit_s=_LEAVE_S)
         self._children.wait_until(self._versions_agree, lambda: "peers hold different versions", limit_s=WAIT_LIMIT_S)
         serving, _ = self._serving()
-        for name in sorted(REACHABLE, key=lambda each: each == serving):
+        for name in sorted(self.servers, key=lambda each: each == serving):
             killed += self._children.end([self._running[name]], signal.SIGTERM, limit_s=_LEAVE_S)
         if killed:
             raise ChildFailed(f"did not leave within {_LEAVE_S:.0f} s", child=killed[0])
@@ -169,8 +170,8 @@ class FailoverRig:
 
         A healthy run has one syncer, connected learners, and standbys that follow it, have caught up and are electors.
         """
-        statuses = {name: self.status(name) for name in REACHABLE}
-        serving = [name for name in REACHABLE if statuses[name].role == "syncer"]
+        statuses = {name: self.status(name) for name in self.servers}
+        serving = [name for name in self.servers if statuses[name].role == "syncer"]
         if len(serving) != 1:
             return f"{len(serving)} peers claim to be the syncer"
         status = statuses[serving[0]]
@@ -178,7 +179,7 @@ class FailoverRig:
         roster = status.election.roster
         if any(each.peer not in roster for each in statuses.values()):
             return f"{len(roster)} electors: {status.election.roster_plan}"
-        for name in REACHABLE:
+        for name in self.servers:
             if name == serving[0]:
                 continue
             if (election := statuses[name].election) is None or election.follows != status.peer:
@@ -189,11 +190,11 @@ class FailoverRig:
         return "" if connected >= len(self.learners) else f"{connected} learners are connected"
 
     def _versions_agree(self) -> bool:
-        return len({str(self.status(name).versions) for name in REACHABLE}) == 1
+        return len({str(self.status(name).versions) for name in self.servers}) == 1
 
     def _serving(self) -> tuple[str, RunStatus]:
         """Return the name and status of the syncer with the highest term."""
-        claims = [(name, status) for name in REACHABLE if (status := self.status(name)).role == "syncer"]
+        claims = [(name, status) for name in self.servers if (status := self.status(name)).role == "syncer"]
         if not claims:
             raise GeoDilocoError("no peer is the syncer")
         return max(claims, key=lambda claim: claim[1].term)
@@ -205,7 +206,7 @@ class FailoverRig:
         began = time.monotonic()
 
         def is_committing() -> bool:
-            others = [self.status(name) for name in REACHABLE if name != previous]
+            others = [self.status(name) for name in self.servers if name != previous]
             return any(each.role == "syncer" and (each.commits or 0) > commits_before for each in others)
 
         self._children.wait_until(
