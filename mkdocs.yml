@@ -72,6 +72,7 @@ nav:
       - guides/tuning.md
       - guides/monitoring.md
       - guides/recovery.md
+      - guides/upgrading.md
   - Your own model or code:
       - guides/models.md
       - guides/post-training.md
