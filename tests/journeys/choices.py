@@ -195,6 +195,7 @@ UNPAIRED = [
     Training("defaults", 0.0015, has_defaults=True, init_flags=("--lora",)),
     Midway("founder_asleep", events.suspend_founder),
     Midway("site_crashed", events.crash_site),
+    Midway("steered", events.steer),
     Data("copied", "jsonl", task.write_text, is_chat=False, is_copied=True),
     Data("log", "csv", task.write_log, init_flags=task.LOG_FLAGS),
     Data("script", "jsonl", task.write_messages, is_script=True),
@@ -209,6 +210,7 @@ PINNED = [
     "learner_killed-llama_bf16-default-lora-messages-private-best-8",
     # Eight learners from scratch, whose merges are late on a busy host.
     "calm-llama_bf16-default-scratch-text-open-syncer_folder-8",
+    "steered-llama_bf16-default-scratch-text-relay-syncer_folder-8",
     # Sites that keep their data. After the takeover, the first serves its copy to the member that has none.
     "takeover-llama_bf16-fsdp-scratch-copied-group-syncer_folder-3",
     "site_crashed-llama_bf16-fsdp-scratch-copied-group-syncer_folder-8",

@@ -98,6 +98,15 @@ def roll_back(run):
     run.command("amend", "founder", "--set", f"tokens={run.budget}")
 
 
+def steer(run):
+    """Change the batch, keep a snapshot, and cool down over the rest of the budget."""
+    run.reach_midway()
+    run.command("amend", "founder", "--set", "batch_size=3")
+    assert "kept" in run.command("snapshots", "founder", "--keep")
+    run.command("finish", "founder", "--cooldown", run.budget - run.ask("status", "founder")["tokens_total"])
+    run.budget = run.ask("status", "founder")["schedule"]["stop_tokens"]
+
+
 def finish_and_extend(run):
     run.reach_midway()
     run.command("finish", "founder", "--wait")
