@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
 from geo_diloco.common.observability import printable
 from geo_diloco.config.quantities import tokens_text
 from geo_diloco.protocol.chain.series import loss_curve
 from geo_diloco.protocol.status import PeerStatus
-from geo_diloco.runtime.wire.status import ChangeInfo, rule_infos
+from geo_diloco.runtime.wire.status import ChangeInfo, RuleInfo, rule_infos
 
 VALUE_CHARACTERS_MAX = 80
 TEXT_CHARACTERS_MAX = 400
@@ -15,13 +17,27 @@ TEXT_CHARACTERS_MAX = 400
 def current_changes(status: PeerStatus, rollback: int) -> list[ChangeInfo]:
     """Return the amendments that are in force, and the rollback that began at entry `rollback`, unless that is 0."""
     settings: dict[int, list[str]] = {}
-    for name, rule in rule_infos(status.rules, status.amended).items():
-        if rule.amended_at is not None:
-            settings.setdefault(rule.amended_at, []).append(f"{name}={_shortened(value_text(rule.value))}")
+    rules = rule_infos(status.rules, status.amended)
+    if cooled_at := cooldown_seq(rules):
+        settings[cooled_at] = ["cooldown"]
+    for name, rule in amended_settings(rules).items():
+        settings.setdefault(rule.amended_at or 0, []).append(f"{name}={_shortened(value_text(rule.value))}")
     changes = [_change(status, seq, "amendment", ", ".join(texts)) for seq, texts in settings.items()]
     if rollback:
         changes.append(_change(status, rollback, "rollback", ""))
     return changes
+
+
+def amended_settings(rules: Mapping[str, RuleInfo]) -> dict[str, RuleInfo]:
+    """Leave out the rules that only mark a snapshot."""
+    marks = "keep_at", "cooldown_from"
+    return {name: rule for name, rule in rules.items() if rule.amended_at is not None and name not in marks}
+
+
+def cooldown_seq(rules: Mapping[str, RuleInfo]) -> int | None:
+    """Return the entry that began the cooldown, if one is in force."""
+    rule = rules.get("cooldown_from")
+    return rule.amended_at if rule is not None and rule.value else None
 
 
 def _change(status: PeerStatus, seq: int, kind: str, settings: str) -> ChangeInfo:

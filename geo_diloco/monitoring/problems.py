@@ -166,8 +166,8 @@ def _run_problems(status: RunStatus) -> Iterator[Problem]:
     checks = (_follower_problem, _disk_problem) if status.role != "syncer" else _SYNCER_CHECKS
     if cause := next(filter(None, (check(status) for check in (damage_problem, *checks))), None):
         yield cause
-    elif silent := _silence_problem(status):
-        yield silent
+    else:
+        yield from filter(None, (_silence_problem(status), _exclusion_problem(status)))
     if (election := status.election) and (
         election.unreachable or (election.dialled is False and status.role != "syncer")
     ):
@@ -215,11 +215,24 @@ def silence_text(status: RunStatus, silent: list[LearnerInfo]) -> str:
     return "; ".join([*map(fact, silent[:3]), *more])
 
 
+def _are_missed(status: RunStatus, learners: list[LearnerInfo]) -> bool:
+    return bool(learners) and len(learners) >= SILENT_SHARE * sum(each.connected for each in status.learners)
+
+
 def _silence_problem(status: RunStatus) -> Problem | None:
     silent = silent_learners(status)
-    if not silent or len(silent) < SILENT_SHARE * sum(each.connected for each in status.learners):
+    if not _are_missed(status, silent):
         return None
     return problem("learners_silent", "degraded", f"Learner {silence_text(status, silent)}.")
+
+
+def _exclusion_problem(status: RunStatus) -> Problem | None:
+    recent = (each for each in status.learners if each.idle_s is not None and each.idle_s < MISSING_S)
+    excluded = [each for each in recent if each.state == Why.EXCLUDED.name]
+    if not _are_missed(status, excluded):
+        return None
+    names = ", ".join(map(status.name_of, excluded[:4]))
+    return problem("work_rejected", "degraded", f"Learner {names} sent bad work, and is excluded.")
 
 
 def unchanged_problem(status: RunStatus) -> Problem | None:

@@ -12,7 +12,7 @@ from geo_diloco.protocol.events import Contributor, Totals
 from geo_diloco.protocol.messages import Collector
 from geo_diloco.protocol.metrics import MetricValue
 from geo_diloco.protocol.plan import FleetPlan
-from geo_diloco.protocol.reasons import Reason, Text
+from geo_diloco.protocol.reasons import Reason, Text, Why
 
 ElectionRole = Literal["peer", "candidate", "syncer"]
 
@@ -123,6 +123,24 @@ class LearnerStatus:
     """The time since it last connected, or reported a new step or activity."""
     learning_rate: float | None = None
     gradient_norm: float | None = None
+
+    @classmethod
+    def absent(cls, peer: PeerId, idle_ms: int) -> LearnerStatus:
+        """Describe a learner that the syncer knows only from the chain."""
+        return cls(
+            peer=peer,
+            host="",
+            connected=False,
+            step=0,
+            tokens=0,
+            step_time_us=0,
+            loss=None,
+            upload_bytes_per_s=0,
+            share=None,
+            doing=Why.AWAY(),
+            uplink="",
+            idle_ms=idle_ms,
+        )
 
 
 @dataclass(frozen=True, slots=True)

@@ -61,16 +61,17 @@ def verdict_lines(health: Health) -> list[str]:
 
 def _plain_lines(status: RunStatus) -> list[str]:
     """Return the default, non-verbose details: progress, loss, amendments and learners."""
-    from geo_diloco.monitoring.changes import change_text, value_text
+    from geo_diloco.monitoring.changes import amended_settings, change_text, cooldown_seq, value_text
 
     unit = status.unit if status.is_language_model or status.is_script_run else "tokens or samples"
     commits = "" if status.commits is None else f" in {status.commits:,} commits"
     lines = [*_title_lines(status), f"{status.tokens_total:,} {unit} merged{commits}", *_loss_lines(status)]
     lines += [
         f"{name} is amended to {plain_text(value_text(rule.value))}"
-        for name, rule in status.rules.items()
-        if rule.amended_at is not None
+        for name, rule in amended_settings(status.rules).items()
     ]
+    if cooldown_seq(status.rules):
+        lines.append("a cooldown has ended the run" if status.finished else "the learning rate is falling to zero")
     lines += [change_text(each, status.unit) for each in status.changes if each.kind == "rollback"][-3:]
     if status.from_folder:
         sites = [

@@ -133,6 +133,8 @@ class SyncerMachine:
         self._cut_off_since: MonoMs | None = None
         self._draining = False
         self._has_script_ended = False
+        self._awaited: dict[PeerId, MonoMs] = {}
+        """Since when each learner of the previous term's last sweep has been awaited."""
         self._stop_rule = StopRule(rules, stretch_of(ledger.amended))
         self.amendment_queue = AmendmentQueue(term_info.run, manifest_rules, ledger, self._stop_rule)
         self._evaluation_schedule = EvaluationSchedule(rules.evaluation)
@@ -250,6 +252,7 @@ class SyncerMachine:
         self._allocator.begin(now)
         self._rounds.begin(now)
         self._closing.begin(now)
+        self._awaited = dict.fromkeys(sorted(self._ledger.recent_contributors()), now)
         self._released_planner.begin(self._rules, now)
 
     def end(self, reason: Text) -> list[Effect]:
@@ -602,6 +605,7 @@ class SyncerMachine:
         self._allocator.disconnected(sender, now)  # it asks for shares anew after every Welcome
         member = self._membership.hello(sender, event.boot, hello, now)
         self._closing.greeted(sender)
+        self._awaited.pop(sender, None)
         self._greeted(now)
         effects = self._inbox.drop_forgotten(sender, hello.undecided)
         effects += self._collectors.hello(sender, hello, now)
@@ -774,7 +778,16 @@ class SyncerMachine:
             if member.trains
         )
         leased = ((each, self._allocator.current_share(each.peer)) for each in learners)
-        return tuple(each if share is None else replace(each, share=share) for each, share in leased)
+        known = (each if share is None else replace(each, share=share) for each, share in leased)
+        return *known, *self._missing_learners(now)
+
+    def _missing_learners(self, now: MonoMs) -> list[LearnerStatus]:
+        """Return the learners that have had two leases to find this syncer, and have not."""
+        patience_ms = 2 * round(self._rules.election.lease_seconds * 1000)
+        overdue = {peer: now - since for peer, since in self._awaited.items() if now - since >= patience_ms}
+        if self._ledger.finished is not None:
+            return []
+        return [LearnerStatus.absent(peer, idle_ms) for peer, idle_ms in overdue.items()]
 
     def standing_status(self) -> tuple[StandingStatus, ...]:
         return tuple(

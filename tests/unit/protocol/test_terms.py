@@ -31,7 +31,7 @@ from geo_diloco.protocol.events import (
 from geo_diloco.protocol.messages import Commit, Decision, Durable, Open, RosterChange, RoundOpen, Welcome
 from geo_diloco.protocol.reasons import Why
 from geo_diloco.sim.protocol.disk import LAYOUT, fake_digest
-from tests.support.protocol.chains import ANN, BEN, CYD, FOUNDER, SYNC, ChainBuilder, contribution, seat
+from tests.support.protocol.chains import ANN, BEN, CYD, FOUNDER, SYNC, ChainBuilder, contribution, participant, seat
 from tests.support.protocol.single import Syncing, hello, merged, only, said
 from tests.support.protocol.standing import LEASE_MS, PROMISE_MS, StandbyHarness, sealed, seated_chain, serving
 
@@ -155,6 +155,19 @@ def test_a_new_syncer_continues_from_its_predecessors_commits() -> None:
     standing.elected()
     standing.join(ANN)
     assert standing.asked().version == 1
+
+
+def test_a_new_syncer_misses_a_learner_of_its_predecessor_until_it_returns() -> None:
+    chain = seated_chain()
+    chain.commit(0, participant(ANN, chain.bases[0], 0, 0, 8))
+    standing = StandbyHarness(chain)
+    standing.elected()
+    assert standing.core.status(standing.now).learners == ()
+    later = MonoMs(standing.now + 2 * LEASE_MS)
+    (missing,) = standing.core.status(later).learners
+    assert (missing.peer, missing.doing, missing.idle_ms) == (ANN, Why.AWAY(), 2 * LEASE_MS)
+    standing.join(ANN)
+    assert [each.connected for each in standing.core.status(later).learners] == [True]
 
 
 def test_commits_are_announced_as_durable_when_a_majority_has_them() -> None:
