@@ -153,8 +153,9 @@ class Group:
 
     def chains_agree(self) -> bool:
         folders = [*self.servers().values(), *map(self.learner_folder, SITES)]
-        chains = [{digest for digest, _ in winning_chain(read_log(each / "chain.jsonl"))} for each in folders]
-        return all(each <= max(chains, key=len) for each in chains)
+        chains = [winning_chain(read_log(each / "chain.jsonl")) for each in folders]
+        entries = {(entry.header.seq, digest) for chain in chains for digest, entry in chain}
+        return len(entries) == len(dict(entries))  # chains begin at different entries, and grow while they are read
 
     @property
     def trained(self) -> int:
@@ -248,7 +249,8 @@ class Pauses:
 
     def _look(self) -> None:
         for site, steps in self._group.steps().items():
-            self.longest_s = max(self.longest_s, time.monotonic() - self._stepped_at[site])
+            new_steps = max(1, steps - self._steps[site])  # several, if this process was busy itself
+            self.longest_s = max(self.longest_s, (time.monotonic() - self._stepped_at[site]) / new_steps)
             if steps != self._steps[site]:
                 self._steps[site] = steps
                 self._stepped_at[site] = time.monotonic()
