@@ -79,7 +79,7 @@ def _alternatives(error: DataError, advice: DataAdvice) -> list[Alternative]:
 
     if isinstance(error.__cause__, MediaError):
         return []
-    chats = message_rows(advice.messages)
+    chats = message_rows(advice.messages, advice.names)
     if not isinstance(error, DataRefusal):
         return chats
     if error.alternatives or chats:

@@ -46,6 +46,8 @@ def source_in(data_dir: Path, source: str) -> str:
 
 def source_name(source: str) -> str:
     """Return the last part of a path or URL before any wildcard."""
+    if os.path.isfile(path := os.path.expanduser(source)):  # its name may have brackets
+        return Path(path).name
     return split_pattern(source.partition("?")[0] if "://" in source else source)[0].name or source
 
 

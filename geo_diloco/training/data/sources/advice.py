@@ -48,5 +48,7 @@ class DataAdvice:
     doubts: list[Doubt] = field(default_factory=list)
     sample: RowSample = field(default_factory=lambda: RowSample([]))
     """From the table that was opened last."""
+    names: dict[str, str] = field(default_factory=dict)
+    """The names of speakers whom a log gives only by their ids."""
     messages: list[dict[str, Any]] = field(default_factory=list)
     """Rows that name a speaker, from all files of the source that was opened last."""

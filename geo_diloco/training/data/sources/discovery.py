@@ -16,7 +16,7 @@ from geo_diloco.training.data.sources.advice import Alternative, DataAdvice, Dat
 from geo_diloco.training.data.sources.context import Context, Released
 from geo_diloco.training.data.sources.fields import NoTextError
 from geo_diloco.training.data.sources.files import Corpus, DataFile, Notes, check_encoding, printable
-from geo_diloco.training.data.sources.guessing.logs import doubt_plain_text
+from geo_diloco.training.data.sources.guessing.logs import collect_members, doubt_plain_text
 from geo_diloco.training.data.sources.location import Location
 from geo_diloco.training.data.sources.probing import probe
 from geo_diloco.training.data.sources.selection import TAR_SUFFIX, is_hidden, parse_name, select, without_app_files
@@ -56,7 +56,8 @@ def discover(
         heldout: list[DataFile] = []
         if location.store.single and len(files) == 1:
             train, name = files, parse_name(files[0].path)
-            if (split := Splits([]).of(name.stem, prose=name.format == "text")) != "train":
+            split = Splits([]).of(name.stem, prose=name.format == "text")
+            if split != "train" and spec.source != spec.test_source:
                 notes.add(files[0].path, f"named like a {split} split, but trained on: the source is this one file")
         else:
             train, heldout = _select(context, files, pattern)
@@ -98,6 +99,7 @@ def _select(context: Context, files: list[DataFile], pattern: str) -> tuple[list
     logs: set[str] = set()
     if context.released is None:
         wants_log = any(each.answer_if for each in context.spec.own_rows)
+        collect_members(context, files)
         files, logs = without_app_files(files, context.notes, wants_log=wants_log)
     return select(files, context.notes, pattern=pattern, legacy=context.legacy, logs=logs)
 
@@ -128,7 +130,7 @@ def _of_one_kind(
     others = {file.path for file in (*train, *heldout) if file.is_chat != is_chat}
     context.notes.forget(others)
     for path in others:
-        context.notes.add(path, f"left out: {kinds}; to mix them, give each kind its own --data")
+        context.notes.add(path, f"left out: {kinds}; to mix them, give each kind as a source of its own")
     if context.advice is not None:
         context.advice.doubts[:] = [each for each in context.advice.doubts if each.path not in others]
     return [each for each in train if each.is_chat == is_chat], [each for each in heldout if each.is_chat == is_chat]

@@ -92,6 +92,10 @@ class RowReading(BaseModel):
     """Whether each row brings its own keys, so that one may be of another form than the first."""
     is_log: bool | None = Field(default=None, exclude_if=_is_unset)
     """Whether each row is one message. `rows.each` is then the column that names its conversation, or `*`."""
+    pause_s: _Count | None = Field(default=None, exclude_if=_is_unset)
+    """If set, a log loses its notices, and is cut at replies and at longer pauses (`rows/conversations.py`)."""
+    joins_calls: bool | None = Field(default=None, exclude_if=_is_unset)
+    """Whether tool calls belong to an assistant's turn that directly precedes them."""
 
 
 class DataFile(BaseModel):

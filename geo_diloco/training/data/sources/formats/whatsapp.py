@@ -4,7 +4,7 @@
     which goes on in this line
     [31.12.25, 22:05:09] Lee: a message from iOS
 
-Dates are never interpreted, so the order of day and month does not matter.
+A notice that only newer runs leave out has a `type` too.
 """
 
 from __future__ import annotations
@@ -51,6 +51,17 @@ _DELETED = (
     *("Questo messaggio è stato eliminato", "Hai eliminato questo messaggio"),
 )
 """What Android writes in place of a message, without any mark."""
+_NOTICE = re.compile(
+    r"(Missed( group)? (voice|video) call|Verpasster (Gruppen-?)?(Sprach|Video)anruf"
+    r"|(Llamada( de voz)?|Videollamada) perdida|Appel (vocal|vidéo) manqué|(Chamada|Ligação) de (voz|vídeo) perdida"
+    r"|(Chiamata( vocale)?|Videochiamata) persa|Live location shared|Live-Standort (wird )?geteilt"
+    r"|Ubicación en tiempo real compartida|Localisation en direct partagée|Localização em tempo real compartilhada"
+    r"|Posizione in tempo reale condivisa|Waiting for this message)\.?"
+    r"|.{1,200}\.\w{2,4} \((Datei angehängt|archivo adjunto|fichier joint|(arquivo|ficheiro) anexado|file allegato)\)"
+    r"|([^\n]{1,200}\n)?(location|Standort|ubicación|localisation|localização|posizione)\s?: https://maps\.\S+"
+    r"|[^\W\d]{2,20}\s?:\n[^\n]{1,300}(\n[^\W\d]{2,20}\s?: [^\n]{1,200} \(\d+ [^\W\d]{1,20}\)){2,12}",  # a poll
+    re.IGNORECASE,
+)
 
 
 def is_wanted(context: Context, file: DataFile, head: bytes) -> bool:
@@ -132,7 +143,8 @@ def _row(stamp: re.Match[str], lines: list[str]) -> dict[str, str] | None:
     text = _EDITED.sub("", _INVISIBLE.sub("", text).strip()).strip()
     if not text or text.removesuffix(".") in _DELETED or _MEDIA.fullmatch(text):
         return None
-    return {"time": stamp[1], "sender": " ".join(sender[1].removeprefix("~").split()), "text": text}
+    row = {"time": stamp[1], "sender": " ".join(sender[1].removeprefix("~").split()), "text": text}
+    return row | {"type": "notice"} if _NOTICE.fullmatch(text) else row
 
 
 def _from_ios(text: str, *, has_attachment: bool) -> str:

@@ -19,7 +19,7 @@ from geo_diloco.training.data.sources.guessing import guess, logs
 from geo_diloco.training.data.sources.guessing.review import check_media, review
 from geo_diloco.training.data.sources.guessing.suggestions import field_paths
 from geo_diloco.training.data.sources.rows import filters
-from geo_diloco.training.data.sources.rows.examples import RowReader, required_paths
+from geo_diloco.training.data.sources.rows.examples import DIALOGUE_TURNS_MAX, RowReader, required_paths
 from geo_diloco.training.data.sources.rows.messages import is_blank, key_of
 from geo_diloco.training.data.sources.rows.paths import first_key
 from geo_diloco.training.data.sources.rows.scopes import ALL_VALUES, Scope, keys_of, with_best
@@ -75,6 +75,12 @@ def _read_as(
     described = replace(described, files=())
     reading = RowReading(rows=described, keep=spec.keep_rows or (), ignored=_removed_fields(spec))
     _check_conditions(described, reading.keep, rows)
+    if described.answer_if is not None:
+        messages = [each.levels[-1] for each in _scopes(described, rows()) if isinstance(each.levels[-1], dict)]
+        has_threads = len(rows()) > 1 and len(messages) <= DIALOGUE_TURNS_MAX * len(rows())
+        reading = _with_cuts(reading, context, file, messages[: logs.COLLECTED_MAX], has_threads=has_threads)
+    elif described.is_chat and described.prompt is None and _has_calls(described, rows()):
+        reading = reading.model_copy(update={"joins_calls": True})
     if is_init and described.prompt is not None:
         check_media(reading, rows())
     is_plain = described == RowSpec(text_field=described.text_field, guessed=True) and not reading.keep
@@ -98,7 +104,22 @@ def _read_as_log(described: RowSpec, context: Context, file: DataFile, rows: lis
     if context.advice is not None and described.messages_form is None:
         check_media(reading.model_copy(update={"rows": as_list}), listed)
     context.notes.add(file.path, f"reading {logs.reading_text(described)}")
-    return file.replace(reading=reading)
+    return file.replace(reading=_with_cuts(reading, context, file, listed[0], has_threads=False))
+
+
+def _with_cuts(
+    reading: RowReading, context: Context, file: DataFile, messages: list[dict[str, Any]], *, has_threads: bool
+) -> RowReading:
+    """`has_threads` says that each of several rows holds a short conversation."""
+    reading = reading.model_copy(update={"pause_s": logs.pause_of(reading.rows, messages, has_threads=has_threads)})
+    for remark in logs.cutting_notes(reading, messages):
+        context.notes.add(file.path, remark, kind=remark.partition(",")[0])
+    return reading
+
+
+def _has_calls(described: RowSpec, rows: list[Any]) -> bool:
+    chats = (each for each in _contents(described, rows) if isinstance(each, Conversation))
+    return any(b'"tool_calls":' in each or b'"tools":' in each for each in chats)
 
 
 def _check_conditions(described: RowSpec, conditions: tuple[str, ...], rows: Rows) -> None:

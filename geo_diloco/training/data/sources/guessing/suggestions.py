@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from itertools import islice, pairwise
 from typing import Any
@@ -177,14 +177,14 @@ def content_template(rows: list[dict[str, Any]]) -> str | None:
     return None if content is None else _named(content, content)
 
 
-def message_rows(rows: list[dict[str, Any]]) -> list[Alternative]:
+def message_rows(rows: list[dict[str, Any]], names: Mapping[str, str] | None = None) -> list[Alternative]:
     """Describe rows that are one message each, unless they are the nodes of trees, whose order means nothing."""
     found = _columns(rows)
     if any(key_of(each.path) == "parent_id" for each in found):
         return []
     column = conversation_column(rows)
     each = {} if column is None else {"each": column}
-    return [Alternative(purpose, {**each, **options}) for purpose, options in _by_speaker(found)]
+    return [Alternative(purpose, {**each, **options}) for purpose, options in _by_speaker(found, names)]
 
 
 def chat_logs(sample: RowSample) -> list[Alternative]:
@@ -209,7 +209,7 @@ def _takes_turns(speaker: _Field) -> bool:
     return changes >= len(counts) > 1 and (speaker.repeats or has_regular)
 
 
-def _by_speaker(found: list[_Field]) -> list[Alternative]:
+def _by_speaker(found: list[_Field], names: Mapping[str, str] | None = None) -> list[Alternative]:
     """Describe messages with named speakers. The answers are a bot's, or else those of the main replier."""
     if (content := _content(found)) is None:
         return []
@@ -223,13 +223,14 @@ def _by_speaker(found: list[_Field]) -> list[Alternative]:
     if any(each.size > content.size / 2 for each in other_texts):
         return []
     speaker = bots[0] if bots else min(speakers, key=_unlikeliness_as_speaker)
-    names = ["true"] if bots else _answerers(speaker)
     said = _named(content, content)
-    conditions = [f"{'.'.join(speaker.keys[len(speaker.holder) :])}={name}" for name in names]
-    return [
-        _described(f"train on the messages with {each} as answers", content, prompt=said, answer=said, answer_if=each)
-        for each in conditions
-    ]
+    offers = []
+    for value in ["true"] if bots else _answerers(speaker):
+        condition = f"{'.'.join(speaker.keys[len(speaker.holder) :])}={value}"
+        name = f" ({names[value]})" if names and value in names else ""
+        purpose = f"train on the messages with {condition}{name} as answers"
+        offers.append(_described(purpose, content, prompt=said, answer=said, answer_if=condition))
+    return offers
 
 
 def _unlikeliness_as_speaker(each: _Field) -> tuple[bool, ...]:

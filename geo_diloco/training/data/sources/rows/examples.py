@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable, Iterator
 from itertools import groupby
-from operator import itemgetter
+from operator import attrgetter
 from typing import Any
 
 from geo_diloco.manifest import RowSpec
@@ -15,7 +15,8 @@ from geo_diloco.training.data.sources.fields import is_metadata_name, record_of
 from geo_diloco.training.data.sources.files import RECORD_BYTES_MAX, Conversation, CorpusRecord, RowReading
 from geo_diloco.training.data.sources.rows import filters
 from geo_diloco.training.data.sources.rows.columns import MEDIA_NAMES, ColumnReader
-from geo_diloco.training.data.sources.rows.messages import Message, is_blank, key_of
+from geo_diloco.training.data.sources.rows.conversations import Said, conversations, fields_among, placed
+from geo_diloco.training.data.sources.rows.messages import Message, is_blank, key_of, with_calls_joined
 from geo_diloco.training.data.sources.rows.paths import first_key
 from geo_diloco.training.data.sources.rows.scopes import LOWEST, Each, Scope, keys_of, text_of, with_best
 from geo_diloco.training.data.sources.streams import FormatError
@@ -64,6 +65,8 @@ def used_columns(reading: RowReading, names: Iterable[str]) -> list[str]:
     paths += [*map(filters.path_of, reading.keep), *dict(reading.marks)]
     used = {first_key(names, path.strip(" .")) for path in paths if path}
     used |= {*rows.context_fields, rows.system_field, rows.history_field, rows.tools_field, rows.reasoning_field}
+    if reading.pause_s is not None:
+        used |= {name for group in fields_among(tuple(names)) for name in group}
     has_columns = rows.messages_field is not None or rows.prompt_field is not None
     uses_all = rows.messages_field == "" or (rows.best is not None and "." not in rows.best)
     return [name for name in names if uses_all or name in used or (has_columns and key_of(name) in MEDIA_NAMES)]
@@ -153,13 +156,22 @@ class RowReader:
             raise FormatError(f"has no {paths[0]!r}, unlike the first rows; correct or remove it")
 
     def _listed_log(self, log: list[Scope]) -> Iterable[CorpusRecord]:
-        said = (self.said(scope) for scope in log if self.is_kept(scope))
+        said = [self.said(scope) for scope in log if self.is_kept(scope)]
         return self.dialogues(said, self.system(log[0])) if log else ()
 
-    def dialogues(self, said: Iterable[tuple[str, str]], system: str) -> Iterator[CorpusRecord]:
-        """Yield the examples of one conversation of a chat log, given the role and the text of each message."""
-        runs = groupby((each for each in said if not is_blank(each[1])), itemgetter(0))
-        turns = [{"role": role, "content": "\n".join(text for _, text in run)} for role, run in runs]
+    def dialogues(self, log: list[Said], system: str, *, pause_s: int = 0) -> Iterator[CorpusRecord]:
+        """Yield the examples of one chat. If it is cut, an empty record stands for each part without an answer."""
+        if self._reading.pause_s is None:
+            yield from self._dialogues(log, system)
+            return
+        for said in conversations(log, max(pause_s, self._reading.pause_s)):
+            examples = self._dialogues(said, system)
+            yield next(examples, EMPTY)
+            yield from examples
+
+    def _dialogues(self, said: list[Said], system: str) -> Iterator[CorpusRecord]:
+        runs = groupby((each for each in said if not is_blank(each.text)), attrgetter("role"))
+        turns = [{"role": role, "content": "\n".join(each.text for each in run)} for role, run in runs]
         if turns and turns[0]["role"] == "assistant":
             del turns[0]
         del turns[len(turns) - len(turns) % 2 :]
@@ -170,10 +182,13 @@ class RowReader:
     def system(self, scope: Scope) -> str:
         return self._system.render(scope)
 
-    def said(self, scope: Scope) -> tuple[str, str]:
-        if _meets(scope, [self._rows.answer_if or ""]):
-            return "assistant", self._answer.render(scope)
-        return "user", self._prompt.render(scope)
+    def said(self, scope: Scope) -> Said:
+        is_answer = _meets(scope, [self._rows.answer_if or ""])
+        role = "assistant" if is_answer else "user"
+        text = (self._answer if is_answer else self._prompt).render(scope)
+        if self._reading.pause_s is None:
+            return Said(role, text)
+        return placed(role, text, scope.levels[-1], filters.path_of(self._rows.answer_if or ""))
 
     def _document(self, text: str) -> CorpusRecord:
         text = self._without_end(text)
@@ -186,6 +201,8 @@ class RowReader:
         if self._rows.end_tokens:
             for turn in turns:
                 turn["content"] = self._without_end(turn["content"])
+        if self._reading.joins_calls:
+            turns[:] = with_calls_joined(turns)
         if not is_blank(system):
             if turns[0]["role"] == "system":
                 del turns[0]

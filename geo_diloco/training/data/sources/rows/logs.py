@@ -7,18 +7,21 @@ from typing import Any
 
 from geo_diloco.training.data.sources.files import RECORD_BYTES_MAX, CorpusRecord, RowReading
 from geo_diloco.training.data.sources.rows import filters, slack
+from geo_diloco.training.data.sources.rows.conversations import THREAD_PAUSE_S, Said
 from geo_diloco.training.data.sources.rows.examples import EMPTY, RowReader
 from geo_diloco.training.data.sources.rows.messages import is_blank
 from geo_diloco.training.data.sources.rows.scopes import ALL_VALUES, Scope, keys_of, text_of
 from geo_diloco.training.data.sources.streams import FormatError
 
 MESSAGES_MAX = 2_000_000
+EXAMPLE_BYTES_MAX = 4 * RECORD_BYTES_MAX
+"""For a file's examples together. Each repeats the system turn, and each reply the message that it names."""
 
 
 @dataclass(slots=True)
 class _LoggedChat:
     system: str
-    said: list[tuple[str, str]] = field(default_factory=list)
+    said: list[Said] = field(default_factory=list)
 
 
 class LogReader:
@@ -48,13 +51,13 @@ class LogReader:
         """Return the examples, with an empty record for each conversation that has no answer."""
         records: list[CorpusRecord] = []
         size = 0
-        for chat in self._chats.values():
+        for (_, thread), chat in self._chats.items():
             before = len(records)
-            for record in self._reader.dialogues(chat.said, chat.system):
+            for record in self._reader.dialogues(chat.said, chat.system, pause_s=THREAD_PAUSE_S if thread else 0):
                 records.append(record)
-                size += len(chat.system)
-                if size > RECORD_BYTES_MAX:
-                    raise FormatError(f"its system turns add up to over {RECORD_BYTES_MAX >> 20} MiB; split the file")
+                size += len(record.content)
+                if size > EXAMPLE_BYTES_MAX:
+                    raise FormatError(f"its examples add up to over {EXAMPLE_BYTES_MAX >> 20} MiB; split the file")
             if len(records) == before:
                 records.append(EMPTY)
         return records or [EMPTY]
@@ -65,22 +68,22 @@ class LogReader:
         scope = Scope((message,))
         if self._column is not None:  # a spreadsheet's merged cell has its value in the first row alone
             self._current = text_of(scope.find(self._column)).strip() or self._current
-        role, text = self._reader.said(scope)
-        if is_blank(text) or not self._reader.is_kept(scope):
+        said = self._reader.said(scope)
+        if (is_blank(said.text) and not said.id) or not self._reader.is_kept(scope):
             return
         self._count += 1
-        self._size += len(text)
-        is_system = role == "user" and filters.comparable(scope.find(self._speaker)) == "system"
+        self._size += len(said.text)
+        is_system = said.role == "user" and filters.comparable(scope.find(self._speaker)) == "system"
         if is_system and self._column is None:
             self._current = str(self._count)
-        thread = slack.thread_of(message, is_answer=role == "assistant") if self._is_slack else ""
+        thread = slack.thread_of(message, is_answer=said.role == "assistant") if self._is_slack else ""
         key = (self._current, thread)
         if key not in self._chats:
-            system = self._reader.system(scope) or (text if is_system else "")
+            system = self._reader.system(scope) or (said.text if is_system else "")
             self._chats[key] = _LoggedChat(system)
             self._size += len(system) + sum(map(len, key))
         if not is_system:
-            self._chats[key].said.append((role, text))
+            self._chats[key].said.append(said)
         if self._count > MESSAGES_MAX or self._size > RECORD_BYTES_MAX:
             limit = f"{MESSAGES_MAX:,} messages or {RECORD_BYTES_MAX >> 20} MiB of text"
             raise FormatError(f"takes the chat log past {limit}; split the file, and give their folder")

@@ -278,6 +278,22 @@ def _tool_result(content: Any, name: Any, call: Any) -> Message:
     return message("tool", content) | {key: value for key, value in (("name", name), ("tool_call_id", call)) if value}
 
 
+def with_calls_joined(turns: Iterable[Message]) -> list[Message]:
+    """Add calls to the assistant's turn before them. In a turn of their own, the model would learn to stop there."""
+    joined: list[Message] = []
+    for turn in turns:
+        last = joined[-1] if joined else {}
+        continues = last.get("role") == turn["role"] == "assistant" and last.get("weight") == turn.get("weight")
+        if not (continues and turn.get("tool_calls")):
+            joined.append(turn)
+            continue
+        for key in ("content", "reasoning_content"):
+            if turn.get(key):
+                last[key] = "\n".join(filter(None, (last.get(key), turn[key])))
+        last.setdefault("tool_calls", []).extend(turn["tool_calls"])
+    return joined
+
+
 def to_tools(value: Any) -> list[Any]:
     """Return tool definitions as JSON schemas under `function`, which is where chat templates look."""
     tools = parse_nested(value)

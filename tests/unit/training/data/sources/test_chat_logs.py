@@ -2,8 +2,10 @@
 
 import gzip
 import json
+import re
 from contextlib import suppress
 from dataclasses import replace
+from datetime import datetime
 
 import pytest
 
@@ -201,3 +203,112 @@ def test_older_runs_keep_their_text_and_only_an_app_s_log_needs_newer_peers(tmp_
     ):
         manifest = RunManifest(data=DataSpec(rows=planned(tmp_path / name, log(condition))[0].descriptions()))
         assert oldest_release(manifest, manifest.rules(), ()) == oldest
+
+
+PAUSED = [
+    ("2026-01-01 09:00", "kim", "Any lamps?"),
+    ("2026-01-01 09:02", "lee", "Two."),
+    ("2026-01-01 09:03", "kim", "Thanks, bye!"),
+    ("2026-01-07 18:00", "lee", "Can you feed my cat?"),
+    ("2026-01-07 18:05", "kim", "Yes."),
+    ("2026-01-13 23:00", "kim", "Any rope?"),
+    ("2026-01-14 08:00", "lee", "No."),
+    ("2026-01-14 08:01", "kim", "Good night."),
+    ("2026-01-14 17:00", "lee", "It rains."),
+]
+CUT = [("Any lamps?", "Two."), ("Any rope?", "No.")]
+
+
+@pytest.mark.parametrize("name", WRITERS)
+@pytest.mark.parametrize("forms", [["%Y-%m-%dT%H:%M"], ["%d.%m.%y %H:%M"], ["%m/%d/%Y", "%I:%M %p"], []], ids=str)
+def test_a_pause_begins_a_conversation_however_the_table_is_saved(tmp_path, name, forms):
+    def times(text):
+        time = datetime.fromisoformat(text)
+        if not forms:
+            return {"Sent at": time if name.endswith(("xlsx", "parquet")) else int(time.timestamp())}
+        return dict(zip(("Date", "Time"), map(time.strftime, forms), strict=False))
+
+    rows = [times(time) | {"who": who, "text": text} for time, who, text in PAUSED]
+    assert chats(write(tmp_path, {name: WRITERS[name](rows)}) / name, log("who=lee")) == CUT
+
+
+def test_a_ticket_outlasts_a_night_and_the_printed_flag_keeps_a_log_whole(tmp_path):
+    rows = rows_of(("time", "who", "text"), *PAUSED)
+    write(tmp_path, {"a.csv": table([row | {"ticket": 1} for row in rows])})
+    assert chats(tmp_path, log("who=lee")) == [CUT[0], (*CUT[1], "Good night.", "It rains.")]
+    write(tmp_path, {"b.json": json.dumps({"messages": rows}).encode(), "c.csv": table(rows)})
+    for name, each in (("b.json", "messages"), ("c.csv", "*")):
+        notes = "\n".join(find(tmp_path / name, chat=ChatSpec(), rows=(log("who=lee", each),)).notes)
+        field = re.search(r"a pause of over 2 hours .* --ignore-field (\S+)", notes)[1]
+        assert chats(tmp_path / name, log("who=lee", each)) == CUT
+        assert len(chats(tmp_path / name, log("who=lee", each), ignored_fields=(field,))) == 1
+
+
+REPLIES = [
+    (1, "kim", "Lamps?", None),
+    (2, "bo", "Rope?", None),
+    (3, "lee", "No rope.", 2),
+    (4, "bo", "Thanks.", None),
+    (5, "lee", "Two lamps.", 1),
+    (6, "lee", "Both red.", None),
+    (7, "bo", "Hello all.", None),
+    (8, "kim", "Price?", 6),
+    (9, "lee", "Ten.", 8),
+    (10, "bo", "", None),
+    (11, "kim", "Bye.", None),
+    (12, "lee", "Nice picture.", 10),
+]
+
+
+@pytest.mark.parametrize(
+    ("name", "key", "spelled"),
+    [
+        ("nested.json", "reply_to_message_id", int),
+        ("nested.json", "reference", lambda number: {"messageId": str(number), "channelId": "1"}),
+        ("a.csv", "Reply to", float),
+        ("a.parquet", "in_reply_to_id", int),
+    ],
+)
+def test_an_answer_follows_the_message_that_it_names(tmp_path, name, key, spelled):
+    rows = [{"id": n, "who": who, "text": text, key: to and spelled(to)} for n, who, text, to in REPLIES]
+    content = WRITERS[name](rows) if name in WRITERS else json.dumps({"messages": rows}).encode()
+    found = chats(write(tmp_path, {name: content}), log("who=lee", "*" if name in WRITERS else "messages"))
+    assert found == [("Rope?", "No rope."), ("Lamps?", "Two lamps.\nBoth red.", "Price?", "Ten.")]
+
+
+@pytest.mark.parametrize("kind", ["service", "ChannelPinnedMessage", "GuildMemberJoin"])
+def test_a_notice_is_left_out_unless_its_kind_names_a_subject_or_a_speaker(tmp_path, kind):
+    said = [("Default", "kim", "Lamps?"), (kind, "lee", "Pinned."), ("Reply", "lee", "Two.")]
+    rows = rows_of(("type", "who", "text"), *said)
+    assert chats(write(tmp_path, {"a.csv": table(rows)}), log("who=lee")) == [("Lamps?", "Two.")]
+    assert chats(tmp_path, log(f"type={kind}")) == [("Lamps?", "Pinned.")]
+    write(tmp_path, {"a.csv": table([row | {"type": kind} for row in rows])})
+    assert chats(tmp_path, log("who=lee")) == [("Lamps?", "Pinned.\nTwo.")]
+
+
+def test_a_stored_list_of_files_keeps_the_pauses_and_notices_that_a_new_one_drops(tmp_path):
+    poll = "POLL:\nWhen?\nOPTION: Now (1 vote)\nOPTION: Later (0 votes)"
+    notices = ["Verpasster Sprachanruf", "location: https://maps.example/?q=1,2", poll]
+    said = [PAUSED[0], *((PAUSED[1][0], "lee", each) for each in notices), *PAUSED[1:]]
+    source = write(tmp_path, {"a.txt": "".join(f"{time} - {who}: {text}\n" for time, who, text in said).encode()})
+    assert chats(source, log("sender=lee")) == CUT
+    stored = json.loads(planned(source, log("sender=lee"))[0].model_dump_json())
+    del stored["train"][0]["reading"]["pause_s"]
+    (chat,) = conversations_of(FileList.model_validate(stored))
+    texts = [each["content"] for each in chat["messages"]]
+    assert texts[1:4] == ["\n".join([*notices, "Two."]), "Thanks, bye!", "Can you feed my cat?"]
+
+
+def test_slack_s_members_are_offered_with_their_names(tmp_path):
+    write(tmp_path, SLACK | {"users.json": b'[{"id": "U2", "name": "lee", "real_name": "Lee Day"}]'})
+    (doubt,) = planned(tmp_path)[1]
+    assert "user=U2 (Lee Day)" in doubt.alternatives[0].purpose
+
+
+def test_calls_that_follow_each_other_form_one_turn(tmp_path):
+    calls = [{"from": "function_call", "value": json.dumps({"name": name, "arguments": {}})} for name in "ab"]
+    said = [{"from": "human", "value": "Both?"}, {"from": "gpt", "value": "Wait."}, *calls]
+    write(tmp_path, {"a.jsonl": jsonl([{"conversations": said}])})
+    (chat,) = conversations_of(planned(tmp_path)[0])
+    _, answer = chat["messages"]
+    assert (answer["content"], [each["function"]["name"] for each in answer["tool_calls"]]) == ("Wait.", ["a", "b"])
