@@ -203,21 +203,26 @@ def _report(by_model: Mapping[str, AnswerTotals], max_tokens: int, predictions: 
         yield from (
             f"{each['rows']:6,}  {each['expected']!r} -> {each['prediction']!r}" for each in summary["confusions"]
         )
-    if unscored := summary["rows"] - summary["scored"] - summary["skipped"]:
+    if unscored := summary["turns"] - summary["scored"] - summary["skipped"]:
         yield f"Not scored: {unscored:,} row(s) without a right answer"
     if summary["skipped"]:
-        yield f"Skipped: {summary['skipped']:,} of {summary['rows']:,} rows"
+        yield f"Skipped: {summary['skipped']:,} of {summary['turns']:,} {_unit(summary)}"
     if predictions is not None:
         yield f"The predictions are in {predictions}"
     elif unscored:
         yield "To save the model's answers, add --predictions answers.csv"
 
 
+def _unit(summary: Mapping[str, Any]) -> str:
+    return "rows" if summary["turns"] == summary["rows"] else "turns"
+
+
 def _score_lines(totals: AnswerTotals, max_tokens: int) -> Iterator[str]:
     summary = totals.summary()
-    if scored := summary["scored"]:
-        right = summary["right"]
-        yield f"Exact match: {right / scored:.1%} ({right:,} of {scored:,} rows; {interval_text(right, scored)})"
+    for title, counts, unit in (("Exact match", summary, _unit(summary)), ("Right calls", summary["calls"], "turns")):
+        if scored := counts["scored"]:
+            right = counts["right"]
+            yield f"{title}: {right / scored:.1%} ({right:,} of {scored:,} {unit}; {interval_text(right, scored)})"
     if totals.has_long_answers:
         yield f"Word overlap: {summary['word_overlap']:.1%}"
     for form, counts in summary["forms"].items():

@@ -105,7 +105,9 @@ def exact_text(status: RunStatus) -> str:
         return ""
     first = scores[0]
     newest = scores[-1]
-    share = f"{newest.share:.0%} of {newest.rows:,} held-out row{'s' * (newest.rows != 1)} exactly right"
+    has_turns = status.samples is not None and status.samples.has_turns
+    unit = "turn" if has_turns else "row"
+    share = f"{newest.share:.0%} of {newest.rows:,} held-out {unit}{'s' * (newest.rows != 1)} exactly right"
     share += f" ({interval_text(newest.right, newest.rows)})"
     if newest.commit == 0:
         return f"Before training, the model got {share}."

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from itertools import zip_longest
 
-from geo_diloco.common.scoring import FORM_NAMES
+from geo_diloco.common.scoring import FORM_NAMES, interval_text
 from geo_diloco.monitoring.outlook import exact_text
 from geo_diloco.monitoring.verdict import FineTuneResult, Verdict, result_of, verdict_of
 from geo_diloco.monitoring.witnesses import witness_text
@@ -51,6 +51,8 @@ def report_of(status: RunStatus) -> FineTuneReport | None:
         return None
     verdict = verdict_of(result)
     summary, advice = _words(verdict, status, result)
+    if result.decisive is not None and result.has_few_answers:
+        summary += f" This rests on only {_counted(result.decisive.total, 'tool call' if result.calls else 'answer')}."
     facts = [*_exact_facts(status, result), *_loss_facts(result), *_snapshot_facts(status, result)]
     facts += _answer_facts(result)
     if result.samples.continues_fine_tune:
@@ -75,13 +77,18 @@ def _shortened(text: str, length: int = 200) -> str:
     return line if len(line) <= length else f"{line[: length - 3]}..."
 
 
+def _counted(count: int, noun: str) -> str:
+    return f"{count:,} held-out {noun}{'s' * (count != 1)}"
+
+
 def _words(verdict: Verdict, status: RunStatus, result: FineTuneResult) -> tuple[str, str]:
     """Return what the verdict means, and the change to try with what it may cost."""
     losses = result.losses
     if verdict == "learned_little":
         return "The model learned little.", _faster(status, result)
     if verdict == "undertrained":
-        state = "still gets most answers wrong" if result.exact else "does not know your answers yet"
+        kind = "tool calls" if result.calls else "answers"
+        state = f"still gets most {kind} wrong" if result.exact else "does not know your answers yet"
         more_rows = "It knows its training rows already, so add more rows. Training then takes longer."
         advice = more_rows if losses.knows_training_rows else f"Train again {_for_longer(status)}"
         return f"The model has begun to learn, but {state}.", advice
@@ -109,6 +116,11 @@ def _doubt(status: RunStatus, result: FineTuneResult) -> tuple[str, str]:
             "The model does better on your new data, but may have lost the task that it was taught before.",
             "Score it on rows of that task with `evaluate`. To keep both tasks, train on the rows of both, which takes "
             "longer.",
+        )
+    if not result.is_mostly_wrong:
+        return (
+            "The model does better on your data, but may still get most answers wrong.",
+            f"Score it on more rows with `evaluate`. If too many are wrong, train again {_for_longer(status)}",
         )
     return (
         "The model does better on your data, but few of its answers are exactly those in your rows.",
@@ -166,6 +178,11 @@ def _milder(status: RunStatus) -> str:
 def _exact_facts(status: RunStatus, result: FineTuneResult) -> list[str]:
     samples = result.samples
     facts = [exact_text(status)] if result.exact else []
+    if (calls := result.calls) is not None:
+        facts.append(
+            f"{calls.share:.0%} of {_counted(calls.total, 'tool call')} have the right name and arguments "
+            f"({interval_text(*calls)})."
+        )
     valid = samples.after.valid if samples.after else []
     for name in (name for form, name in FORM_NAMES.items() if form == samples.form):
         unchecked = f"Whether its answers are valid {name} was not checked; `evaluate` does that."
@@ -175,7 +192,7 @@ def _exact_facts(status: RunStatus, result: FineTuneResult) -> list[str]:
 
 def _loss_facts(result: FineTuneResult) -> list[str]:
     samples = result.samples
-    rows = f"{samples.num_rows:,} held-out {'row' if samples.is_chat else 'sequence'}{'s' * (samples.num_rows != 1)}"
+    rows = _counted(samples.num_rows, "row" if samples.is_chat else "sequence")
     facts = [f"The loss on {rows} went from {result.losses.first:.3f} to {result.losses.final:.3f}."]
     if samples.is_chat and samples.num_rows < FEW_ROWS:
         facts.append("Fewer than ten rows give only a rough figure. For a better one, give more as `--test-data`.")

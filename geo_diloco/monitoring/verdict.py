@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from itertools import accumulate
 from statistics import median
-from typing import Literal
+from typing import Literal, NamedTuple
 
 from geo_diloco.common.general_prompts import answered_rightly
 from geo_diloco.common.scoring import share_interval
@@ -38,6 +38,17 @@ EXACT_TELLING = 0.2
 """Below this share, exact answers may be rare only because a prompt has many good ones."""
 EXACT_SLACK = 0.03
 """A share this far below its highest has not fallen."""
+FEW_ANSWERS = 30
+"""Fewer leave a share uncertain by more than about a sixth."""
+
+
+class Tally(NamedTuple):
+    right: int
+    total: int
+
+    @property
+    def share(self) -> float:
+        return self.right / self.total
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -77,8 +88,31 @@ class FineTuneResult:
     """The general questions that the base answers rightly, and those of them that the final model does."""
 
     @property
+    def calls(self) -> Tally | None:
+        """The final model's tool calls: by value if some were generated, and otherwise token for token."""
+        if self.samples.after is not None and (generated := self.samples.after.right_calls):
+            return Tally(sum(generated), len(generated))
+        return Tally(self.exact.right_calls, self.exact.calls) if self.exact and self.exact.calls else None
+
+    @property
+    def decisive(self) -> Tally | None:
+        """The answers by which the model is judged. Where it calls tools, the words around the calls do not decide."""
+        return self.calls or (self.exact and Tally(self.exact.right, self.exact.rows))
+
+    @property
     def is_mostly_wrong(self) -> bool:
-        return self.exact is not None and self.exact.share < EXACT_ENOUGH
+        return self.decisive is not None and self.decisive.share < EXACT_ENOUGH
+
+    @property
+    def has_few_answers(self) -> bool:
+        return self.decisive is not None and self.decisive.total < FEW_ANSWERS
+
+    @property
+    def may_be_mostly_wrong(self) -> bool:
+        """Whether its few answers, of which some are wrong, can't show that most are right."""
+        if (tally := self.decisive) is None or not self.has_few_answers or tally.right == tally.total:
+            return False
+        return share_interval(*tally)[0] < EXACT_ENOUGH
 
     @property
     def has_recurring_answers(self) -> bool:
@@ -126,7 +160,8 @@ def verdict_of(result: FineTuneResult) -> Verdict:
         return "forgot"
     if not has_learned:
         return "learned_little"
-    return "uncertain" if result.is_mostly_wrong or result.samples.continues_fine_tune else "good"
+    is_doubtful = result.is_mostly_wrong or result.may_be_mostly_wrong or result.samples.continues_fine_tune
+    return "uncertain" if is_doubtful else "good"
 
 
 def _loss_alarm(losses: LossCourse) -> Verdict | None:
@@ -158,7 +193,7 @@ def _has_worse_answers(result: FineTuneResult) -> bool:
 def _lacks_answers(result: FineTuneResult) -> bool:
     if result.exact is None:
         return result.has_recurring_answers and result.losses.final > RECALL_LOSS_MAX
-    has_one_right_answer = result.has_recurring_answers or result.samples.is_narrow
+    has_one_right_answer = result.has_recurring_answers or result.samples.is_narrow or result.calls is not None
     return result.is_mostly_wrong and (has_one_right_answer or result.exact.share >= EXACT_TELLING)
 
 

@@ -60,7 +60,8 @@ def median_score(scores: Sequence[ExactScore]) -> ExactScore:
     """Return the median of scores that have the same commit and rows."""
     first = scores[0]
     median = median_low if first.commit else median_high
-    return first.model_copy(update={"right": median(each.right for each in scores)})
+    counts = {name: median(getattr(each, name) for each in scores) for name in ("right", "calls", "right_calls")}
+    return first.model_copy(update=counts)
 
 
 def median_details(sent: Sequence[MeasuredDetails]) -> MeasuredDetails:
@@ -97,6 +98,7 @@ def median_answers(sent: Sequence[SampledAnswers], expected: Sequence[str]) -> S
         ends=[_median_of_known(each, median_low) for each in _columns([each.ends for each in sent])],
         general=general,
         valid=list(map(median_low, _columns([each.valid for each in sent]))),
+        right_calls=list(map(median_low, _columns([each.right_calls for each in sent]))),
     )
 
 

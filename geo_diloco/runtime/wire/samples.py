@@ -34,18 +34,21 @@ class SampledAnswers(_SampleModel):
     ends: Annotated[list[bool | None], Field(max_length=8)] = []  # None if the right answer is too long to tell
     general: Annotated[dict[_Text, _Text], Field(max_length=64)] = {}
     valid: Annotated[list[bool], Field(max_length=256)] = []  # for some rows, whether the answer has their `form`
+    right_calls: Annotated[list[bool], Field(max_length=256)] = []  # whether those calls have the right values
 
 
 class ExactScore(_SampleModel):
-    """How many held-out rows the model of one commit answers exactly."""
+    """How many held-out answers the model of one commit gives exactly."""
 
     commit: int  # not `commits`, so that a syncer of 0.12.0 does not take it for answers
     right: Annotated[int, Field(ge=0)]
-    rows: Annotated[int, Field(ge=1, le=1 << 32)]
+    rows: Annotated[int, Field(ge=1, le=1 << 32)]  # one for each trained turn
+    calls: Annotated[int, Field(ge=0)] = 0  # how many of those are tool calls
+    right_calls: Annotated[int, Field(ge=0)] = 0
 
     @model_validator(mode="after")
     def _check_share(self) -> Self:
-        if self.right > self.rows:
+        if self.right > self.rows or not self.right_calls <= self.calls <= self.rows:
             raise ValueError("more right answers than rows")
         return self
 
@@ -83,6 +86,7 @@ class Witnesses(_SampleModel):
 class SamplesInfo(_SampleModel):
     rows_id: Annotated[str, Field(max_length=64)] = ""  # equal for runs that measure the same tokens
     num_rows: int = 0
+    has_turns: bool = False  # some rows have several answers
     repeated_answers: float = 0.0  # the share of held-out rows whose answer a training row has too
     is_chat: bool = False
     has_adapter: bool = False

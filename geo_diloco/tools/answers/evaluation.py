@@ -27,7 +27,7 @@ from geo_diloco.training.models.batches import BatchGenerator, Completion
 from geo_diloco.training.models.conversation import ChatModel
 
 WINDOW_ROWS = 2048
-"""The rows that are held at a time, and sorted by length."""
+"""The questions that are held at a time, and sorted by length."""
 LABEL_WORDS_MAX = 6
 LABEL_CHARACTERS_MAX = 80
 KINDS_MAX = 20_000
@@ -37,7 +37,7 @@ CONFUSIONS_SHOWN = 5
 
 @dataclass
 class Prediction:
-    """The result for one row."""
+    """The result for one answer of a row."""
 
     row: int
     prompt: str
@@ -45,7 +45,9 @@ class Prediction:
     completions: dict[str, Completion] = field(default_factory=dict)
     """By the name of the model."""
     skipped: str | None = None
-    """Why the row was not asked."""
+    """Why it was not asked."""
+    turn: int = 1
+    is_call: bool = False
 
     def record(self, names: Iterable[str]) -> dict[str, Any]:
         record: dict[str, Any] = {"row": self.row, "prompt": self.prompt, "expected": self.expected}
@@ -53,7 +55,7 @@ class Prediction:
             prefix = "" if name == "model" else f"{name}_"
             values = dict.fromkeys(("prediction", "exact_match", "word_overlap", "cut_off")) | self.result(name)
             record |= {prefix + key: value for key, value in values.items()}
-        return record | {"skipped": self.skipped}
+        return record | {"skipped": self.skipped, "turn": self.turn}
 
     def result(self, name: str) -> dict[str, Any]:
         if name not in self.completions:
@@ -74,21 +76,24 @@ def predict(
     chat = models["model"]
     memory = _free_bytes(chat.model.device) // 2
     generators = {name: BatchGenerator(each, max_tokens, memory) for name, each in models.items()}
-    numbered = enumerate(questions, 1)
-    while window := dict(islice(numbered, WINDOW_ROWS)):
-        predictions = {row: Prediction(row, question.text) for row, question in window.items()}
+    remaining = iter(questions)
+    row = 0
+    while window := list(islice(remaining, WINDOW_ROWS)):
+        predictions = []
         prompts = {}
-        for row, question in window.items():
+        for place, question in enumerate(window):
+            row += question.turn == 1
+            predictions.append(Prediction(row, question.text, turn=question.turn))
             try:
-                prompts[row] = _prepare(chat, question, predictions[row])
+                prompts[place] = _prepare(chat, question, predictions[place])
             except DataError as error:
-                predictions[row].skipped = error.problem
+                predictions[place].skipped = error.problem
                 advance(len(models))
         for name, generator in generators.items():
-            for row, completion in generator.complete(prompts):
-                predictions[row].completions[name] = completion
+            for place, completion in generator.complete(prompts):
+                predictions[place].completions[name] = completion
                 advance(1)
-        yield from predictions.values()
+        yield from predictions
 
 
 def _prepare(chat: ChatModel, question: Question, prediction: Prediction) -> list[int]:
@@ -97,6 +102,7 @@ def _prepare(chat: ChatModel, question: Question, prediction: Prediction) -> lis
         raise DataError("it has no prompt, or --keep-rows leaves it out")
     if question.answer is not None:
         prediction.expected = without_reasoning(chat.written(question.answer, question.messages, question.tools))
+        prediction.is_call = bool(question.answer.get("tool_calls")) or form_of(prediction.expected) == "tool_call"
     return chat.prompt(question.messages, question.tools)
 
 
@@ -117,11 +123,14 @@ class AnswerTotals:
 
     def add(self, prediction: Prediction) -> None:
         result = prediction.result(self._name)
-        self._counts.update(rows=1, skipped=int(not result), cut_off=int(result.get("cut_off", False)))
+        self._counts.update(rows=int(prediction.turn == 1), turns=1)
+        self._counts.update(skipped=int(not result), cut_off=int(result.get("cut_off", False)))
         expected = prediction.expected
         if expected is None or not result:
             return
         self._counts.update(scored=1, right=int(result["exact_match"]))
+        if prediction.is_call:
+            self._counts.update(calls=1, right_calls=int(result["exact_match"]))
         self._overlap += result["word_overlap"]
         if (form := form_of(expected)) != "text":
             self._forms.setdefault(form, Counter()).update(rows=1, valid=int(is_valid(result["prediction"], form)))
@@ -150,10 +159,19 @@ class AnswerTotals:
         has_labels = 2 * counts["short"] > scored and len(self._labels) < counts["short"]
         confusions = self._confusions.most_common(CONFUSIONS_SHOWN) if has_labels else []
         return {
-            **{key: counts[key] for key in ("rows", "scored", "right", "skipped", "cut_off")},
-            "exact_match": counts["right"] / scored if scored else None,
-            "exact_match_interval": share_interval(counts["right"], scored) if scored else None,
+            **{key: counts[key] for key in ("rows", "turns", "skipped", "cut_off")},
+            **_shares(counts["right"], scored),
+            "calls": _shares(counts["right_calls"], counts["calls"]),
             "word_overlap": self._overlap / scored if scored else None,
             "forms": self._forms,
             "confusions": [{"expected": pair[0], "prediction": pair[1], "rows": rows} for pair, rows in confusions],
         }
+
+
+def _shares(right: int, scored: int) -> dict[str, Any]:
+    return {
+        "scored": scored,
+        "right": right,
+        "exact_match": right / scored if scored else None,
+        "exact_match_interval": share_interval(right, scored) if scored else None,
+    }

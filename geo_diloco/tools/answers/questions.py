@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, suppress
 from dataclasses import replace
 from pathlib import Path
@@ -31,6 +31,8 @@ class Question(NamedTuple):
     """The turns before the answer. There are none if the row is blank or not kept."""
     tools: Any = None
     answer: Message | None = None
+    turn: int = 1
+    """Which of its row's answers it asks for."""
 
     @property
     def text(self) -> str:
@@ -38,7 +40,7 @@ class Question(NamedTuple):
 
 
 class QuestionFile:
-    """Gives one question for each example, in the file's order. Raises DataError or ConfigError."""
+    """Gives one question for each trained answer, in the file's order. Raises DataError or ConfigError."""
 
     def __init__(self, source: str, trained: Prompting, flags: RunRequest, note: Callable[[str], None]) -> None:
         self._location = Location(source_path(source))
@@ -59,25 +61,26 @@ class QuestionFile:
         with closing(Reader(self._location)) as reader:
             for file in self._files:
                 for record in reader.read(file, 0, file.extent):
-                    yield self._question(record.content)
+                    yield from self._questions(record.content)
 
     @property
     def paths(self) -> list[Path]:
         return [] if self._location.remote else [Path(self._location.root, each.name) for each in self._files]
 
-    def _question(self, content: object) -> Question:
-        """Split a conversation at its last trained answer. One without any is asked as far as it goes."""
+    def _questions(self, content: object) -> Iterable[Question]:
+        """Split a conversation at each trained answer. One without any is asked as far as it goes."""
         if not isinstance(content, Conversation):
-            return Question([])
+            return [Question([])]
         conversation = json.loads(content)
         turns = [each for each in conversation["messages"] if each["role"] != "system" or not self._drops_system]
         asked = [place for place, each in enumerate(turns) if each["role"] in ("user", "tool")]
         if not asked:
-            return Question([])
+            return [Question([])]
         answered = [place for place, each in enumerate(turns) if _is_trained(each) and place > asked[0]]
+        tools = conversation.get("tools")
         if not answered:
-            return Question(turns[: asked[-1] + 1], conversation.get("tools"))
-        return Question(turns[: answered[-1]], conversation.get("tools"), turns[answered[-1]])
+            return [Question(turns[: asked[-1] + 1], tools)]
+        return (Question(turns[:place], tools, turns[place], turn) for turn, place in enumerate(answered, 1))
 
     def _without_questions(self) -> DataError:
         source = self._location.source

@@ -1,7 +1,7 @@
 """Split the held-out tokens into prompts and answers, and count the answers that a model gets exactly right.
 
 Greedy decoding gives an answer if, and only if, each of its tokens is the likeliest after the right ones before it. The
-pass that measures the loss therefore counts exact answers without generating any. Only a row's last answer is scored:
+pass that measures the loss therefore counts exact answers without generating any. Each answer of a row is scored:
 
     token     <user>  Hi  <asst>  <think>  </think>  Hello  <end>  newline
     TRAINED     .     .     .      (1)       (1)       1      1       1
@@ -17,6 +17,7 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from dataclasses import replace
+from itertools import accumulate
 from pathlib import Path
 from statistics import fmean, median
 from typing import Any, NamedTuple
@@ -58,6 +59,10 @@ class HeldoutExample(NamedTuple):
     labels: slice | None = None
     """Which of the row's trained tokens are the answer and its end. None for text, and for an answer that was cut."""
 
+    @property
+    def is_call(self) -> bool:
+        return self.is_chat and form_of(self.expected) == "tool_call"
+
 
 class AnswerSplitter:
     """Knows what a run's chat template writes around a question and an answer."""
@@ -93,37 +98,44 @@ class AnswerSplitter:
             return text
         opening, _, closing = self.text(self.prompt(_MARK)).partition(_MARK)
         headers = [opening]
+        closings = [closing]
         with suppress(DataError):
             row = self._conversation("system", "user", "assistant", "user", "assistant")
-            headers += self.text((row & TOKEN).tolist()).split(_MARK)[1:4:2]
-        text = text.removesuffix(closing)
+            between = self.text((row & TOKEN).tolist()).split(_MARK)
+            headers += between[1:4:2]
+            closings += [each.rstrip(" ") for each in between[2:3]]  # an earlier answer may have a shorter header
+        text = min(map(text.removesuffix, closings), key=len)
         return min((text.rpartition(each)[2] for each in headers if each.strip()), key=len, default=text)
 
-    def split(self, row: Example) -> HeldoutExample:
+    def split(self, row: Example) -> list[HeldoutExample]:
+        """Return an example for each trained turn, or one for a row of text."""
         tokens: list[int] = (row & TOKEN).tolist()
-        span = self._last_answer(row)
-        if span.start <= 1:
-            length = min(TEXT_TOKENS, len(tokens) // 2)
-            continuation = tokens[length : 2 * length]
-            return HeldoutExample(tokens[:length], continuation, self.text(continuation), is_chat=False)
+        if spans := [each for each in self._answers(row) if each.start > 1]:
+            return [self._turn(row, tokens, span) for span in spans]
+        length = min(TEXT_TOKENS, len(tokens) // 2)
+        continuation = tokens[length : 2 * length]
+        return [HeldoutExample(tokens[:length], continuation, self.text(continuation), is_chat=False)]
+
+    def _turn(self, row: Example, tokens: list[int], span: slice) -> HeldoutExample:
         has_opening = tokens[span][: len(self._opening)] == self._opening
         start = span.start + len(self._opening) * has_opening
         answer = tokens[start : span.stop - 1]
-        was_cut = len(row) == self._length and tokens[span.stop - 1] != self._end
+        fills_sequence = len(row) == self._length and bool((row[span.start :] & TRAINED).all())
+        was_cut = fills_sequence and tokens[span.stop - 1] != self._end
         first = int(np.count_nonzero(row[:start] & TRAINED))
         labels = None if was_cut else slice(first, first + len(answer) + 1)
         return HeldoutExample(tokens[:start], answer, self.text(answer), is_chat=True, labels=labels)
 
     def _last_answer(self, row: Example) -> slice:
-        """Return the last run of trained tokens, without the space that follows the token that ends it."""
-        trained = np.flatnonzero(row & TRAINED)
-        if not len(trained):
-            return slice(0, 0)
-        stop = int(trained[-1]) + 1
-        start = int(np.flatnonzero(row[:stop] & TRAINED == 0)[-1]) + 1
-        while stop > start + 1 and not self.text([row[stop - 1] & TOKEN]).strip():
-            stop -= 1
-        return slice(start, stop)
+        return [slice(0, 0), *self._answers(row)][-1]
+
+    def _answers(self, row: Example) -> Iterator[slice]:
+        """Yield each run of trained tokens, without the space that follows the token that ends it."""
+        edges = np.flatnonzero(np.diff(row & TRAINED != 0, prepend=False, append=False))
+        for start, stop in edges.reshape(-1, 2).tolist():
+            while stop > start + 1 and not self.text([row[stop - 1] & TOKEN]).strip():
+                stop -= 1
+            yield slice(start, stop)
 
     def _conversation(self, *roles: str, question: str = _MARK) -> Example:
         assert isinstance(self._encoder, ChatEncoder)
@@ -157,29 +169,40 @@ def can_be_scored(examples: Sequence[HeldoutExample]) -> bool:
     return median(len(each.answer) for each in whole) <= SHORT_TOKENS_MAX or typical_form(whole) != "text"
 
 
+def scored_examples(examples: Sequence[HeldoutExample]) -> list[HeldoutExample]:
+    """Return the answers that are compared. Among long ones, those are the calls alone."""
+    are_all_scored = can_be_scored(examples)
+    return [each for each in examples if each.labels is not None and (are_all_scored or each.is_call)]
+
+
 class HeldoutRows:
     """The examples of the held-out batches."""
 
     def __init__(self, splitter: AnswerSplitter, batches: Sequence[Batch]) -> None:
         self.batches = batches
         rows = list(_rows(batches))
-        self._examples = list(map(splitter.split, rows))
-        self._label_counts = [int(np.count_nonzero(each & TRAINED)) for each in rows]
+        self._num_rows = len(rows)
+        counts = [int(np.count_nonzero(each & TRAINED)) for each in rows]
+        *offsets, self._num_labels = accumulate(counts, initial=0)
         digests = [blake3(each.tobytes()).digest() for each in rows]
         self._id = blake3(b"".join(sorted(digests))).hexdigest()[:16]
-        shuffled = [self._examples[place] for place in sorted(range(len(rows)), key=digests.__getitem__)]
-        self.scored = [each for each in shuffled if each.labels is not None] if can_be_scored(shuffled) else []
-        """In an order that does not depend on that of the rows."""
+        order = sorted(range(len(rows)), key=digests.__getitem__)
+        shuffled = [_moved(each, offsets[place]) for place in order for each in splitter.split(rows[place])]
+        self._has_turns = len(shuffled) > len(rows)
+        self.scored = scored_examples(shuffled)
+        """In an order that does not depend on that of the rows. Their `labels` count from the first row's."""
+        self.calls = [each for each in self.scored if each.is_call]
         self.form = typical_form(self.scored)
         by_answer = {tuple(each.answer): each for each in shuffled if each.prompt and each.answer}
-        self.shown = sorted(by_answer.values(), key=lambda each: len(each.prompt) > PROMPT_TOKENS_MAX)[:EXAMPLES]
+        self.shown = sorted(by_answer.values(), key=_unsuitability)[:EXAMPLES]
         self._questions = list(map(splitter.question, self.shown))
 
     def description(self, repeated_answers: float) -> dict[str, Any]:
         """Return the fields of `SamplesInfo` that need no model."""
         return {
             "rows_id": self._id,
-            "num_rows": len(self._examples),
+            "num_rows": self._num_rows,
+            "has_turns": self._has_turns,
             "repeated_answers": repeated_answers,
             "form": self.form,
             "is_narrow": self._is_narrow(recurs=repeated_answers >= TYPICAL_SHARE),
@@ -189,11 +212,14 @@ class HeldoutRows:
 
     def score(self, hits: NDArray[np.bool_], commit: int) -> dict[str, int] | None:
         """Return the fields of `ExactScore`. `hits` says for each trained token whether it was the likeliest."""
-        if not self.scored or len(hits) != sum(self._label_counts):
+        if not self.scored or len(hits) != self._num_labels:
             return None
-        rows = zip(self._examples, np.split(hits, np.cumsum(self._label_counts)[:-1]), strict=True)
-        right = sum(bool(own[example.labels].all()) for example, own in rows if example.labels is not None)
-        return {"commit": commit, "right": right, "rows": len(self.scored)}
+
+        def right(examples: list[HeldoutExample]) -> int:
+            return sum(bool(hits[each.labels].all()) for each in examples)
+
+        calls = {"calls": len(self.calls), "right_calls": right(self.calls)} if self.calls else {}
+        return {"commit": commit, "right": right(self.scored), "rows": len(self.scored), **calls}
 
     def _is_narrow(self, *, recurs: bool) -> bool:
         def is_fixed_form(text: str) -> bool:
@@ -202,7 +228,17 @@ class HeldoutRows:
             return words <= (PHRASE_WORDS_MAX if is_phrase else LABEL_WORDS_MAX) or form_of(text) != "text"
 
         texts = [each.expected.strip() for each in self.scored]
-        return bool(texts) and fmean(map(is_fixed_form, texts)) >= TYPICAL_SHARE
+        is_whole_task = len(self.scored) >= self._num_rows * TYPICAL_SHARE or not self.calls
+        return bool(texts) and is_whole_task and fmean(map(is_fixed_form, texts)) >= TYPICAL_SHARE
+
+
+def _moved(example: HeldoutExample, offset: int) -> HeldoutExample:
+    labels = example.labels
+    return example if labels is None else example._replace(labels=slice(labels.start + offset, labels.stop + offset))
+
+
+def _unsuitability(example: HeldoutExample) -> tuple[bool, bool]:
+    return len(example.prompt) > PROMPT_TOKENS_MAX, not example.is_call
 
 
 def _rows(batches: Sequence[Batch]) -> Iterator[Example]:

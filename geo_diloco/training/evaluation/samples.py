@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 import torch
 
 from geo_diloco.common.general_prompts import GENERAL_QUESTIONS
-from geo_diloco.common.scoring import form_of, is_valid
+from geo_diloco.common.scoring import form_of, is_exact, is_valid
 from geo_diloco.manifest import RunManifest
 from geo_diloco.training.evaluation.cost import SLOW_S
 from geo_diloco.training.evaluation.heldout import Evaluator, evaluation_mode
@@ -105,7 +105,7 @@ class ReportSampler:
             else:
                 outputs = generate(own, count) + generate(general, GENERAL_TOKENS)
             texts = [splitter.text(each.tokens)[:SHOWN_CHARACTERS_MAX] for each in outputs]
-            valid = self._check_form(model, splitter, deadline) if commits and self.rows.form != "text" else []
+            checked = self._in_form(model, splitter, deadline) if commits and self.rows.form != "text" else []
 
         def ends(example: HeldoutExample, output: Generated) -> bool | None:
             has_had_room = example.is_chat and _room(example) <= count
@@ -116,11 +116,12 @@ class ReportSampler:
             "answers": texts[: len(own)],
             "ends": list(map(ends, examples, outputs)),
             "general": dict(zip(questions, texts[len(own) :], strict=True)),
-            "valid": valid,
+            "valid": [is_valid(answer, self.rows.form) for _, answer in checked],
+            "right_calls": [is_exact(answer, each.expected) for each, answer in checked if each.is_call],
         }
 
-    def _check_form(self, model: Any, splitter: AnswerSplitter, deadline: float) -> list[bool]:
-        """Return for some rows whether the answer is valid JSON, or a valid call. Empty if that takes too long."""
+    def _in_form(self, model: Any, splitter: AnswerSplitter, deadline: float) -> list[tuple[HeldoutExample, str]]:
+        """Return the model's answers to some examples of JSON or of calls. Empty if that takes too long."""
         form = self.rows.form
         fitting = [each for each in self.rows.scored if _room(each) <= FORM_TOKENS_MAX]
         examples = [each for each in fitting if form_of(each.expected) == form][:FORM_ROWS]
@@ -128,12 +129,12 @@ class ReportSampler:
             return []
         count = max(map(_room, examples))
         size = max(1, BATCH_TOKENS_MAX // (count + max(len(each.prompt) for each in examples)))
-        prompts = sorted((each.prompt for each in examples[:size]), key=len, reverse=True)
+        asked = sorted(examples[:size], key=lambda each: len(each.prompt), reverse=True)
         try:
-            outputs = _generate(model, self._manifest, deadline, prompts, count)
+            outputs = _generate(model, self._manifest, deadline, [each.prompt for each in asked], count)
         except TimeoutError:
             return []
-        return [is_valid(splitter.text(each.tokens), form) for each in outputs]
+        return [(each, splitter.text(output.tokens)) for each, output in zip(asked, outputs, strict=True)]
 
 
 def _room(example: HeldoutExample) -> int:

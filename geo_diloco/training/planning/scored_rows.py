@@ -29,7 +29,10 @@ def has_scored_answers(found: Inspection, length: int) -> bool:
     if chat is None or chat.train_on != "assistant" or not has_report(found.manifest):
         return False
     examples = [each for source in found.sources for each in source.survey.examples[:_SAMPLED_ROWS]]
-    return bool(examples) and can_be_scored(list(map(AnswerSplitter(found.encoder, length).split, examples)))
+    if not examples:
+        return False
+    splitter = AnswerSplitter(found.encoder, length)
+    return can_be_scored([turn for each in examples for turn in splitter.split(each)])
 
 
 def with_more_held_out(found: Inspection) -> Inspection:

@@ -194,3 +194,20 @@ def test_prompts_and_answers_stay_text_in_the_terminal_and_the_card(tmp_path):
     assert row.count("title") == 4
     assert row.count("|") == 5
     assert not [each for each in ("<img", "](", "https:", "**", "\x1b") if each in row]
+
+
+@pytest.mark.parametrize(("right", "verdict"), [(4, "undertrained"), (5, "uncertain"), (8, "uncertain"), (9, "good")])
+def test_a_verdict_on_ten_rows_says_so(right, verdict):
+    scores = [{"commit": commit, "right": count, "rows": 10} for commit, count in enumerate((0, right))]
+    report = report_of(finished_status([5.2, 0.05], scores=scores, **LABELS))
+    assert (report.verdict, "--epochs 9" in report.advice) == (verdict, verdict != "good")
+    assert report.summary.endswith("This rests on only 10 held-out answers.")
+
+
+@pytest.mark.parametrize(("generated", "share", "verdict"), [([], 10, "undertrained"), ([True] * 32, 100, "good")])
+def test_tool_calls_decide_by_their_values_if_they_were_generated(generated, share, verdict):
+    scores = [{"commit": 1, "right": 55, "rows": 100, "calls": 50, "right_calls": 5}]
+    after = {"commits": 1, "right_calls": generated}
+    status = finished_status([5.2, 0.05], scores=scores, after=after, has_turns=True, **LABELS)
+    assert report_of(status).verdict == verdict
+    assert f"\n{share}% of {len(generated) or 50} held-out tool calls have the right name" in text_of(status)

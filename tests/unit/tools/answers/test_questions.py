@@ -71,8 +71,8 @@ def test_an_answer_after_many_rows_without_one_is_found(tmp_path):
     assert [answer for _, answer in read(tmp_path / "a.jsonl", STATED)] == [None] * 150 + ["gear"]
 
 
-def test_a_conversation_is_asked_for_its_last_trained_answer(tmp_path):
+def test_a_conversation_is_asked_for_each_trained_answer(tmp_path):
     untrained = [*turns(*"abc"), {"role": "assistant", "content": "d", "weight": 0}]
     path = write_chats(tmp_path / "a.jsonl", [turns(*"abcd"), untrained, turns("a"), turns("a", ""), []])
-    assert read(path, UNKNOWN) == [("a|b|c", "d"), ("a", "b"), ("a", None), ("a", None), ("", None)]
-    assert read(path, STATED)[0] == ("Sort.|a|b|c", "d")
+    assert read(path, UNKNOWN) == [("a", "b"), ("a|b|c", "d"), ("a", "b"), ("a", None), ("a", None), ("", None)]
+    assert read(path, STATED)[1] == ("Sort.|a|b|c", "d")

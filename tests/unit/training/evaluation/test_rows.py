@@ -12,6 +12,7 @@ from geo_diloco.tools.planning.plan import plan_run
 from geo_diloco.tools.planning.request import RunRequest
 from geo_diloco.training.chat.batch import MaskedBatch
 from geo_diloco.training.chat.encoder import ChatEncoder, Skipped, cut
+from geo_diloco.training.chat.packing import TRAINED
 from geo_diloco.training.evaluation.heldout import Evaluator
 from geo_diloco.training.evaluation.rows import AnswerSplitter, HeldoutRows
 from geo_diloco.training.models.loss import next_token_loss
@@ -29,8 +30,8 @@ def rows_of(chats, family="qwen3"):
 
 
 @pytest.mark.parametrize("vocabulary", [600, 1100], ids=["whole logits", "sliced"])
-def test_only_a_whole_last_answer_with_its_end_is_right(vocabulary):
-    taught = [turns("the", "red blue"), turns("the", "red blue", "tide", "green")]
+def test_only_a_whole_answer_with_its_end_is_right(vocabulary):
+    taught = [turns("the", "red blue"), turns("boat", "red blue", "tide", "green")]
     torch.manual_seed(0)
     model = tiny_model(vocab_size=vocabulary, max_position_embeddings=LENGTH, use_cache=False)
     optimizer = torch.optim.Adam(model.parameters(), 0.01)
@@ -43,7 +44,17 @@ def test_only_a_whole_last_answer_with_its_end_is_right(vocabulary):
     rows = rows_of([*others, *taught])
     evaluator = Evaluator(RunManifest(), batches=lambda: rows.batches)
     evaluator.measure(model)
-    assert rows.score(evaluator.hits(), 7) == {"commit": 7, "right": 2, "rows": 5}
+    assert rows.score(evaluator.hits(), 7) == {"commit": 7, "right": 3, "rows": 6}
+
+
+@pytest.mark.parametrize("closing", ["red", "red " * 40])
+def test_a_call_counts_although_an_answer_follows_it(closing):
+    call = {"role": "assistant", "content": "", "tool_calls": [{"function": {"name": "tide", "arguments": {}}}]}
+    found = rows_of([[*turns("the"), call, {"role": "tool", "content": "ok"}, *turns("", closing)[1:]]])
+    hits = np.ones(int((found.batches[0].rows & TRAINED != 0).sum()), bool)
+    assert found.score(hits, 1) == {"commit": 1, "right": 2, "rows": 2, "calls": 1, "right_calls": 1}
+    hits[3] = False
+    assert found.score(hits, 1) == {"commit": 1, "right": 1, "rows": 2, "calls": 1, "right_calls": 0}
 
 
 @pytest.mark.parametrize("family", ["qwen3", "smollm2"])
