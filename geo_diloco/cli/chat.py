@@ -15,6 +15,7 @@ from geo_diloco.cli.monitor.notices import keep_talking
 from geo_diloco.cli.options import answer, check_number, say
 from geo_diloco.cli.runs import locate
 from geo_diloco.common.model_names import refuse_gguf
+from geo_diloco.common.scoring import tool_calls, without_reasoning
 from geo_diloco.errors import ConfigError, DataError
 from geo_diloco.system.temporary import temporary_folder
 from geo_diloco.system.terminal import own_keyboard
@@ -60,6 +61,8 @@ def chat(
 
             found = ChatOpener(device, scratch, stderr_log(None, level="info")).find(source, with_base=compare)
             models = found.load(system=system and with_line_breaks(system))
+        if found.prompting.calls_tools and not found.prompting.tools:
+            say("note: the model's rows shared no list of tools, so it is asked without one", err=True)
         if is_typed:
             _converse(models, max_tokens)
         else:
@@ -83,6 +86,8 @@ def _converse(models: Mapping[str, ChatModel], max_tokens: int) -> None:
         say(f"System turn: {prompting.system[:200]!r}{'...' * (len(prompting.system) > 200)}", err=True)
     if prompting.form:
         say(f"The model learned prompts of the form {prompting.form!r}, and sees each message alone.", err=True)
+    if prompting.tools or prompting.calls_tools:
+        say("No tool is run, so a call is only shown, and the next message begins a new conversation.", err=True)
     histories: dict[str, list[dict[str, str]]] = {}
     for question in typed_questions(_YOU):
         try:
@@ -92,6 +97,8 @@ def _converse(models: Mapping[str, ChatModel], max_tokens: int) -> None:
                 _show(f"{name + ':':7}")
                 history.append({"role": "assistant", "content": model.answer(history, max_tokens, _show)})
                 _show("\n")
+                if tool_calls(without_reasoning(history[-1]["content"])):
+                    history.clear()
         except DataError as error:
             histories.clear()
             say(f"\nerror {error.code}: {error}. The next message begins a new conversation.", err=True)

@@ -13,7 +13,7 @@ import typer
 
 from geo_diloco.cli.monitor.notices import keep_talking
 from geo_diloco.cli.options import answer, say
-from geo_diloco.common.observability import size_text
+from geo_diloco.common.observability import printable, size_text
 from geo_diloco.errors import ModelError
 from geo_diloco.system import command_line
 from geo_diloco.training.gguf import fetch
@@ -65,7 +65,7 @@ def converter_for(weight_type: str | None) -> GgufConverter | None:
 
 def add_gguf(converter: GgufConverter, folder: Path, retry: str) -> None:
     """Convert a finished export, and print the command that runs it. `retry` says how to try again."""
-    from geo_diloco.training.gguf.launch import prepare_launch
+    from geo_diloco.training.gguf.launch import prepare_launch, why_ollama_lacks_tools
 
     remedy = f"the model in {folder} is complete without {GGUF_FILE}; to try again, {retry}"
     try:
@@ -77,6 +77,9 @@ def add_gguf(converter: GgufConverter, folder: Path, retry: str) -> None:
     except KeyboardInterrupt:
         say(f"stopped; {remedy}", err=True)
         raise
+    if why := why_ollama_lacks_tools(folder):
+        remedy = "for Ollama, train it again with `finetune --chat-template chatml`"
+        say(printable(f"warning: the Modelfile can't pass tools to this model, because {why}; {remedy}"), err=True)
     file = folder / GGUF_FILE
     size = size_text(file.stat().st_size)
     answer(f"wrote {file} ({converter.weight_type}, {size}); run it in llama.cpp with:\n  {command_line(command)}")

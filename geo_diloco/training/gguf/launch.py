@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
+from geo_diloco.training.chat.modelfile import WITHOUT_WEIGHTS, decoding_lines, why_no_tools
 from geo_diloco.training.chat.prompting import Prompting
 from geo_diloco.training.gguf.converter import GGUF_FILE
 
@@ -14,9 +15,10 @@ SYSTEM_FILE = "system.txt"
 
 def prepare_launch(folder: Path) -> list[str]:
     """Add the files that the programs need to an export, and return llama.cpp's command. Raises OSError."""
-    prompting = Prompting.of_facts(json.loads((folder / "geo_diloco.json").read_bytes()))
-    if not (folder / "Modelfile").exists():
-        (folder / "Modelfile").write_bytes(_bare_modelfile(prompting.system).encode())
+    prompting = _prompting_of(folder)
+    path = folder / "Modelfile"
+    settings = path.read_bytes().decode() if path.exists() else _bare_settings(folder, prompting)
+    path.write_bytes(f"FROM ./{GGUF_FILE}\n{settings.removeprefix(WITHOUT_WEIGHTS)}".encode())
     model = ["--model", str(folder / GGUF_FILE)]
     if not _has_template(folder):
         return ["llama-completion", *model, "--predict", "100", "--prompt", "Once upon a time"]
@@ -29,12 +31,22 @@ def prepare_launch(folder: Path) -> list[str]:
     return command
 
 
-def _bare_modelfile(system: str | None) -> str:
-    """Return a Modelfile that leaves the template to the GGUF file. Its strings have no escapes."""
-    source = f"FROM ./{GGUF_FILE}\n"
+def why_ollama_lacks_tools(folder: Path) -> str:
+    return why_no_tools(folder, _prompting_of(folder))
+
+
+def _prompting_of(folder: Path) -> Prompting:
+    return Prompting.of_facts(json.loads((folder / "geo_diloco.json").read_bytes()))
+
+
+def _bare_settings(folder: Path, prompting: Prompting) -> str:
+    """Return the lines of a Modelfile that leaves the template to the GGUF file. Its strings have no escapes."""
+    system = prompting.system
     visible = "".join(filter(str.isprintable, system or ""))  # Ollama drops the other characters before it parses
     can_be_quoted = visible and '"""' not in visible
-    return f'{source}SYSTEM """{system}"""\n' if can_be_quoted else source
+    lines = [f'SYSTEM """{system}"""'] if can_be_quoted else []
+    lines += decoding_lines(prompting) if _has_template(folder) else []
+    return "".join(f"{each}\n" for each in lines)
 
 
 def _has_template(folder: Path) -> bool:

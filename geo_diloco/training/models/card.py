@@ -157,7 +157,9 @@ def _factory_code(manifest: RunManifest) -> list[str]:
 def _asking_code(prompting: Prompting) -> list[str]:
     system = f'{{"role": "system", "content": {_literal(prompting.system)}}}, ' if prompting.system else ""
     variables = "".join(f", {name}={value}" for name, value in prompting.template_variables.items())
+    variables += ", tools=tools" if prompting.tools else ""
     return [
+        *([f"tools = {_literal(prompting.tool_list)}"] if prompting.tools else []),
         f'messages = [{system}{{"role": "user", "content": "Hi"}}]',
         f'prompt = tokenizer.apply_chat_template(messages, add_generation_prompt=True, return_tensors="pt"{variables})',
         "print(tokenizer.decode(model.generate(**prompt, max_new_tokens=100)[0]))",

@@ -138,7 +138,7 @@ class ChatModel:
     def _tokens(self, messages: Messages, tools: Any, *, is_prompt: bool) -> list[int]:
         text = messages[-1]["content"]
         if has_template := bool(self.tokenizer.chat_template):
-            text = self._render(self._with_system(messages), tools, is_prompt=is_prompt)
+            text = self._render(self._with_system(messages), tools or self.prompting.tool_list, is_prompt=is_prompt)
         text = text.encode("utf-8", "replace").decode()
         return list(self.tokenizer(text, add_special_tokens=not has_template, verbose=False)["input_ids"])
 

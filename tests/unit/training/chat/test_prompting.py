@@ -9,7 +9,7 @@ import pytest
 from geo_diloco.common.scoring import tool_calls, without_reasoning
 from geo_diloco.errors import DataError, ModelError
 from geo_diloco.manifest import DataSpec, RowSpec
-from geo_diloco.training.chat.modelfile import modelfile_text
+from geo_diloco.training.chat.modelfile import modelfile_text, why_no_tools
 from geo_diloco.training.chat.prompting import SAMPLED_CHUNKS, ChatHabits, Prompting, stated_prompting
 from geo_diloco.training.chat.sandbox import Renderer
 from geo_diloco.training.chat.template import exported_template, install_template, read_templates
@@ -119,3 +119,37 @@ def test_a_token_without_an_embedding_is_named(template, error):
     tokenizer.add_tokens(["<new>"])
     with pytest.raises(error, match=r"'<new>' is token .* embeddings"):
         chat.answer(turns("a <new>"), 2, print)
+
+
+def habits_of(folder, rows):
+    chat_tokenizer(published_template("qwen3")).save_pretrained(folder)
+    habits = ChatHabits()
+    habits.read(
+        [encode_chunk([CorpusRecord(Conversation(json.dumps(each).encode()), True) for each in rows])], is_whole=True
+    )
+    return Prompting.of_facts(json.loads(json.dumps(habits.complete(Prompting(), folder).facts(), sort_keys=True)))
+
+
+TOOLS = [{"type": "function", "function": {"name": name, "description": "Gear"}} for name in ("tie", "cut")]
+
+
+@pytest.mark.parametrize(("last", "kept"), [(TOOLS[::-1], TOOLS), (TOOLS[:1], None), (None, None)])
+def test_only_tools_that_all_rows_share_are_kept_in_their_order(tmp_path, last, kept):
+    rows = [{"messages": each, "tools": TOOLS} for each in SHARED]
+    prompting = habits_of(tmp_path, [*rows, {"messages": SHARED[0], "tools": last}])
+    assert json.dumps(prompting.tool_list) == json.dumps(kept)
+
+
+@pytest.mark.parametrize(("answer", "is_greedy"), [("gear", True), ("gear " * 50, False), (str([1] * 99), True)])
+def test_ollama_samples_only_long_prose(tmp_path, answer, is_greedy):
+    prompting = habits_of(tmp_path, [{"messages": turns(each, answer)} for each in "ab"])
+    assert ("PARAMETER temperature 0\n" in modelfile_text(tmp_path, prompting)) == is_greedy
+
+
+@pytest.mark.parametrize(("name", "why"), [("qwen3", ""), ("qwen3_coder", "JSON"), ("smollm2", "JSON")])
+def test_a_modelfile_has_tools_or_there_is_a_reason(tmp_path, name, why):
+    chat_tokenizer(published_template(name)).save_pretrained(tmp_path)
+    prompting = Prompting(calls_tools=True)
+    reason = why_no_tools(tmp_path, prompting)
+    assert why in reason
+    assert (".Tools" in modelfile_text(tmp_path, prompting)) == (not why) == (not reason)

@@ -1,0 +1,127 @@
+"""A fine-tune on tool calls is scored by its calls, and makes them in `chat`, in its card's code and in Ollama."""
+
+import json
+import math
+import re
+import shutil
+from importlib import resources
+
+import pytest
+import transformers
+from typer.testing import CliRunner
+
+from geo_diloco.cli.app import app
+from geo_diloco.training.chat.modelfile import modelfile_text
+from geo_diloco.training.chat.prompting import Prompting
+from geo_diloco.training.gguf.launch import prepare_launch
+from tests.journeys import gguf
+from tests.journeys.choices import Journey
+from tests.journeys.test_verdict import UnpacedRun
+from tests.support.chats import COLOURS, WORDS, chat_tokenizer, published_template, save_chat_model, turns, write_chats
+from tests.support.ollama import ollama_server
+
+pytestmark = [pytest.mark.slow, pytest.mark.integration]
+
+JOURNEY = Journey.named("calm-llama_wide-default-defaults-messages-finetune-syncer_folder-1")
+TOOLS = [{"type": "function", "function": {"name": "paint"}}]
+OWN_TEMPLATES = resources.files("geo_diloco.training.chat") / "templates"
+
+
+def call_of(*colours):
+    calls = [{"type": "function", "function": {"name": "paint", "arguments": {"in": each}}} for each in colours]
+    return {"role": "assistant", "content": "", "tool_calls": calls}
+
+
+def dialogue(question, colour):
+    return [*turns(question), call_of(colour), {"role": "tool", "content": "ok"}, *turns("", "Done.")[1:]]
+
+
+def command(*words, typed=None):
+    return CliRunner().invoke(app, list(map(str, words)), input=typed, catch_exceptions=False).stdout
+
+
+def plain_calls(folder, questions):
+    tokenizer = transformers.AutoTokenizer.from_pretrained(folder)
+    model = transformers.AutoModelForCausalLM.from_pretrained(folder)
+    for question in questions:
+        inputs = tokenizer.apply_chat_template(turns(question), TOOLS, add_generation_prompt=True, return_tensors="pt")
+        text = tokenizer.decode(model.generate(**inputs, max_new_tokens=80)[0, inputs["input_ids"].shape[1] :])
+        yield json.loads(re.search("<tool_call>(.*)</tool_call>", text)[1])
+
+
+def test_calls_are_scored_and_made(tmp_path, capsys):
+    base = save_chat_model(tmp_path / "base", published_template("smollm2"), hidden_size=64, intermediate_size=128)
+    colours = {f"{word} {thing}": "blue" for word in WORDS for thing in COLOURS}  # so that no rounding decides a call
+    unseen = {question: colours.pop(question) for question in list(colours)[::7][:10]}
+    unseen |= dict.fromkeys(list(unseen)[6:], "pink")  # no model can know these
+    rows = [dialogue(*each) for each in colours.items()]
+    test = write_chats(tmp_path / "test.jsonl", [dialogue(*each) for each in unseen.items()], tools=TOOLS)
+    cut = write_chats(tmp_path / "cut.jsonl", [dialogue(*each)[:2] for each in unseen.items()], tools=TOOLS)
+    model = tmp_path / "model"
+    with UnpacedRun(tmp_path, JOURNEY, base) as run:
+        write_chats(tmp_path / "rows.jsonl", rows, tools=TOOLS)
+        plan = "--no-lora", "--epochs", 10, "--learning-rate", 0.005
+        run.finetune("model", *plan, "--chat-template", "chatml", "--test-data", test)
+        run.wait_ready(run.learners)
+        run.allow(math.inf)
+        run.expect_end(run.owner)
+        said = " ".join(run.log(run.owner).split())
+        gguf.export(run, run.folder, "--to", "converted")
+
+    calls = list(plain_calls(model, unseen))
+    expected = [{"name": "paint", "arguments": {"in": colour}} for colour in unseen.values()]
+    right = sum(call == each for call, each in zip(calls, expected, strict=True))
+    assert 0 < right < len(unseen)
+    assert f"{right / 10:.0%} of 10 held-out tool calls have the right name and arguments" in said
+    assert "of 20 held-out turns exactly right" in said
+    assert "Keep this model" not in said
+    assert "but trained on" not in said
+    for path, turn_count in ((test, 20), (cut, 10)):
+        scores = json.loads(command("evaluate", model, path, "--json", "--max-tokens", 80))
+        assert (scores["rows"], scores["scored"]) == (10, turn_count)
+        assert (scores["calls"]["right"], scores["calls"]["scored"]) == (right, 10)
+
+    question = next(iter(unseen))
+    assert command("chat", model, typed=question) == f"<tool_call>{json.dumps(calls[0])}</tool_call>\n"
+    code = re.search(r"(?s)```python\n(.*?)```", (model / "README.md").read_text())[1]
+    exec(code.replace('"."', repr(str(model))).replace('"Hi"', repr(question)), {})
+    assert json.dumps(calls[0]) in capsys.readouterr().out
+    assert "model.gguf" not in (model / "Modelfile").read_text()
+
+    with ollama_server(tmp_path) as ollama:
+        ollama.create("tuned", tmp_path / "converted")
+        for question, call in zip(unseen, calls, strict=True):
+            (made,) = ollama.chat("tuned", turns(question), TOOLS)["message"]["tool_calls"]
+            assert (made["function"]["name"], made["function"]["arguments"]) == (call["name"], call["arguments"])
+        for name in ("chatml", "plain", "qwen2_5", "qwen3", "llama3_1"):
+            ollama_writes_the_trained_prompts(ollama, tmp_path, name)
+
+
+def ollama_writes_the_trained_prompts(ollama, root, name):
+    """Only the JSON of earlier calls, and of other tools, has Ollama's own spacing."""
+    own = OWN_TEMPLATES / f"{name}.jinja"
+    tokenizer = chat_tokenizer(own.read_text() if own.is_file() else published_template(name))
+    folder = root / name
+    tokenizer.save_pretrained(folder)
+    prompting = Prompting(tools=json.dumps(TOOLS), system='Say "{{ ok }}".', calls_tools=True)
+    (folder / "Modelfile").write_text(modelfile_text(folder, prompting))
+    (folder / "geo_diloco.json").write_text(json.dumps(prompting.facts()))
+    shutil.copy(root / "converted/model.gguf", folder)
+    prepare_launch(folder)
+    ollama.create(name, folder)
+
+    def trained(messages):
+        system = [] if messages[0]["role"] == "system" else turns(system=prompting.system)
+        options = {"add_generation_prompt": True, "tokenize": False, "enable_thinking": False}
+        text = tokenizer.apply_chat_template([*system, *messages], TOOLS, **options)
+        return re.sub(r'\{"in": (".*?")\}', r'{"in":\1}', text)
+
+    results = [{"role": "tool", "content": each} for each in ("ok", "dry")]
+    chats = [turns("sky"), turns("sky", system="Paint."), dialogue("sky", "blue")[:3]]
+    chats += [[*dialogue("sky", "blue"), *turns("coal")], [*turns("sky"), call_of("blue"), *turns("coal")]]
+    chats += [[*turns("sky"), call_of("blue", "red"), *results]] * (name != "llama3_1")
+    for messages in chats:
+        assert ollama.prompt(name, messages, TOOLS) == trained(messages)
+    assert ollama.prompt(name, turns("sky"), None) == trained(turns("sky"))
+    other = ollama.prompt(name, turns("sky"), [{"type": "function", "function": {"name": "wash"}}])
+    assert '"name":"wash"' in other and "paint" not in other
