@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 
 from prompt_toolkit import PromptSession
+from prompt_toolkit.filters import is_searching
 from prompt_toolkit.input import create_input
 from prompt_toolkit.key_binding import KeyBindings, KeyPress, KeyPressEvent
 from prompt_toolkit.keys import Keys
@@ -21,8 +22,8 @@ KEYS = "Enter sends, Alt-Enter begins a new line, and Ctrl-D ends the conversati
 def typed_questions(label: str) -> Iterator[str]:
     """Yield messages until Ctrl-D. An empty line ends nothing, because the shell would run what follows it."""
     bindings = KeyBindings()
-    bindings.add("enter")(_send_or_break)
-    bindings.add("c-j")(_send_or_break)
+    for key in ("enter", "c-j"):
+        bindings.add(key, filter=~is_searching)(_send_or_break)
     bindings.add("escape", "enter")(lambda event: event.current_buffer.insert_text("\n"))
     bindings.add("tab")(lambda event: event.current_buffer.insert_text("\t"))
     output = create_output(always_prefer_tty=True)

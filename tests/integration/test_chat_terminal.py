@@ -105,6 +105,9 @@ def test_a_paste_with_an_empty_line_is_one_message(model):
         terminal.type("\r")
         terminal.read_until(b"Ctrl-D")
         assert terminal.ask("\x1b[A\x7f\x1b\rNow\r") == PASTE[:-1] + "\nNow"  # Up, Backspace and Alt-Enter
+        terminal.read_until(b"you:")
+        terminal.type("\x12Now\r")  # Enter takes what Ctrl-R has found, for editing
+        assert terminal.ask("Just \r", waits=False) == PASTE[:-1] + "\nJust Now"
         assert terminal.ask("z" * 600 + "\r") == "z" * 600
         terminal.read_until(b"begins a new conversation")
         assert terminal.ask("slowly\r") == "slowly"
