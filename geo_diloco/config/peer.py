@@ -9,6 +9,7 @@ import ipaddress
 import os
 import re
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -346,6 +347,14 @@ def state_root() -> Path:
             "HOME is not set and this user has no home folder; set HOME or XDG_STATE_HOME, or give folders as flags"
         )
     return root
+
+
+def other_disk_remedy(folder: Path) -> str:
+    """Say how a run's files get onto another disk. `finetune` has no --run-dir, and always uses the default folder."""
+    with suppress(ConfigError):
+        if folder.absolute().is_relative_to(root := state_root()):
+            return f"move {root} into a folder on another disk and set XDG_STATE_HOME to that folder"
+    return "give another --run-dir"
 
 
 def default_root(run: RunId) -> Path:

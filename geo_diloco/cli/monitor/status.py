@@ -43,15 +43,24 @@ def status(
 
 def _folder_status(root: Path, contacts: Sequence[str]) -> dict[str, Any]:
     from geo_diloco.groups.folder import ongoing_runs
+    from geo_diloco.groups.runs.pending import resuming_command
     from geo_diloco.node import folder_status
     from geo_diloco.node.folder.rundir import RunDir, read_manifest
+    from geo_diloco.tools.admin.stopped import last_known, stopped_role
 
     try:
         return folder_status(root, contacts)
     except DirectoryError as error:
-        if read_manifest(RunDir(root)).run_id() not in ongoing_runs():
+        folder = RunDir(root)
+        if read_manifest(folder).run_id() in ongoing_runs():
+            raise DirectoryError(
+                "this run was left to its group, and no member serves it now, perhaps because it has finished",
+                remedy="see `geo-diloco group members`, or repeat the run's command to follow it or collect its model",
+            ) from error
+        if not (stopped_role(folder) and (command := resuming_command(root))):
             raise
+        last = last_known(folder).status
         raise DirectoryError(
-            "this run was left to its group, and no member serves it now, perhaps because it has finished",
-            remedy="see `geo-diloco group members`, or repeat the run's command to follow it or collect its model",
+            f"this fine-tune is stopped at {last.progress if last else 0:.0%}",
+            remedy=f"to resume it, repeat its command in the same folder: {command}",
         ) from error

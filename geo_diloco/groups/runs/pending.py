@@ -122,6 +122,16 @@ class PendingRun:
         self.lock.unlink(missing_ok=True)
 
 
+def resuming_command(root: Path) -> str | None:
+    """Return the `finetune` command of the unfinished run in this founder's folder, if it has one."""
+    for file in (state_root() / "finetunes").glob("*.*"):
+        folder = None if file.suffix == ".lock" else _folder_at(file.with_suffix(""))
+        with suppress(OSError):
+            if folder is not None and folder.samefile(root):
+                return os.fsdecode(file.read_bytes())
+    return None
+
+
 def record_group(root: Path, group: str) -> None:
     with disk_failures(root):
         atomic_write(root / _GROUP_FILE, group.encode())

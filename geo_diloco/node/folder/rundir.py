@@ -21,6 +21,7 @@ from pathlib import Path
 from geo_diloco import system
 from geo_diloco.common.rotation import closed_segments
 from geo_diloco.config import default_root, manifest_from_bytes
+from geo_diloco.config.peer import other_disk_remedy
 from geo_diloco.errors import ManifestError, RemoteProtocolError, RunDirError
 from geo_diloco.manifest import PeerId, RunId, RunManifest, run_id_from_bytes
 from geo_diloco.protocol.messages import Snapshot
@@ -300,7 +301,8 @@ def disk_failure(root: Path, failure: OSError) -> RunDirError:
     where = f" ({failure.filename})" if failure.filename and str(failure.filename) != str(root) else ""
     is_full = failure.errno in (errno.ENOSPC, errno.EDQUOT)
     hint = "free some space and retry" if is_full else "make it writable"
-    return RunDirError(f"run directory {root}: {reason.lower()}{where}", remedy=f"{hint}, or give another --run-dir")
+    problem = f"run directory {root}: {reason.lower()}{where}"
+    return RunDirError(problem, remedy=f"{hint}, or {other_disk_remedy(root)}")
 
 
 @contextlib.contextmanager
@@ -322,8 +324,8 @@ def hold(root: Path) -> RunDir:
         handle = system.open_descriptor(root / "lock", os.O_RDWR | os.O_CREAT, 0o644)
     except OSError as exc:
         raise RunDirError(
-            f"run directory {root}: {exc.strerror or exc}; give a folder you can write to with --run-dir "
-            "(run_dir= in a script), or move the default folders by setting XDG_STATE_HOME"
+            f"run directory {root}: {exc.strerror or exc}; give a folder you can write to with `join --run-dir` "
+            "or `start --run-dir` (run_dir= in a script), or move the default folders by setting XDG_STATE_HOME"
         ) from exc
     try:
         system.lock(handle)

@@ -11,6 +11,7 @@ from torch import nn
 
 from geo_diloco.common.observability import compared_sizes
 from geo_diloco.config import PeerConfig
+from geo_diloco.config.peer import other_disk_remedy
 from geo_diloco.errors import DiskShortageError, ResourceError
 from geo_diloco.manifest import RunManifest
 from geo_diloco.manifest.codecs import CODECS, typical_bits
@@ -22,6 +23,7 @@ from geo_diloco.protocol.chain.plausibility import CREDIT_FACTOR
 from geo_diloco.protocol.chain.retention import SPARE_VERSIONS
 from geo_diloco.runtime.cgroups import num_processors
 from geo_diloco.runtime.storage.disk import disk_space
+from geo_diloco.runtime.storage.store import DISK_RESERVE_BYTES
 from geo_diloco.training.devices import accelerator_type, free_memory, uses_main_memory
 from geo_diloco.training.distributed.group import launched_ranks
 from geo_diloco.training.learner.schedule import MERGES_MIN, STEPS_MIN
@@ -303,10 +305,11 @@ def check_resources(
     if threads:
         what += " even with its state in files"
     elif mapped_threads(manifest, layout, role, budget) and mapped_bytes(manifest, layout) <= budget:
-        remedy = f"choose a --run-dir on a disk instead of a RAM disk, or {remedy}"
+        remedy = f"leave the RAM disk ({other_disk_remedy(folder)}), or {remedy}"
     _require(MemoryShortageError, layout, role, (memory - allocated_bytes, available_memory()), what, remedy)
     what = f"disk space in {folder}" + " (including the state that does not fit in memory)" * bool(threads)
-    _require(DiskShortageError, layout, role, (disk, disk_space(folder)), what, "free some or choose another --run-dir")
+    sizes = disk + DISK_RESERVE_BYTES, disk_space(folder)
+    _require(DiskShortageError, layout, role, sizes, what, f"free some, {other_disk_remedy(folder)}")
 
 
 def check_script(manifest: RunManifest, layout: Layout, config: PeerConfig, model: nn.Module) -> str | None:

@@ -212,7 +212,7 @@ def _base_forms(manifest: RunManifest, config: PeerConfig, base: Workload) -> li
     given = config.model_fields_set
     can_quantize = manifest.model.lora is not None and not base.is_sharded
     if config.quantize_base and not can_quantize:
-        why = "--parallel fsdp shards the base instead" if manifest.model.lora else "this run trains all weights"
+        why = "`join --parallel fsdp` shards the base instead" if manifest.model.lora else "this run trains all weights"
         raise ConfigError(f"--quantize-base: {why}", remedy="leave it out")
     forms = [base]
     if can_quantize and "quantize_base" not in given and has_quantizer():
@@ -306,7 +306,7 @@ def _remedy(manifest: RunManifest, layout: Layout, config: PeerConfig, device: t
             memory.training_bytes(replace(work, ranks=count, is_sharded=True, quantized=False, streamed=False))
             <= plan.free_bytes
         ):
-            remedies.append(f"use --parallel fsdp on {count} ranks")
+            remedies.append(f"use --parallel fsdp on {count} ranks of `join`")
             break
     if manifest.model.lora and not work.is_sharded and not has_quantizer():
         four_bits = open_config.model_copy(update={"quantize_base": True})

@@ -10,6 +10,7 @@ from collections.abc import Awaitable, Callable, Sequence
 
 from geo_diloco.common.observability import EventLog, Level, TaskProgress, compared_sizes
 from geo_diloco.common.retry import Backoff
+from geo_diloco.config.peer import other_disk_remedy
 from geo_diloco.errors import DiskShortageError, TransferError
 from geo_diloco.manifest import Asset
 from geo_diloco.protocol.messages import BlobRef
@@ -57,7 +58,7 @@ class Downloader:
         if total > free:
             raise DiskShortageError(
                 f"downloading {what} needs {total / 1e9:.2f} GB of disk, and {store.root} has {free / 1e9:.2f} GB "
-                f"free; free some space or give another --run-dir{remedy}"
+                f"free; free some space or {other_disk_remedy(store.root)}{remedy}"
             )
         if not queue:
             return

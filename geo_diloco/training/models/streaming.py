@@ -195,7 +195,8 @@ class BaseStreamer:
                 stored = self._spill.add(getattr(owner, name))
             except OSError as error:
                 problem = f"the streamed base can't be written to {folder} ({error.strerror or error})"
-                raise DiskShortageError(problem, remedy="free some disk space, or choose another --run-dir") from error
+                remedy = "free some disk space, or use another disk with XDG_STATE_HOME or `join --run-dir`"
+                raise DiskShortageError(problem, remedy=remedy) from error
             self._stream(owner, name, stored.on_meta(), stored.map)
 
     def _stream(self, owner: nn.Module, name: str, like: Tensor, read: Callable[[], Tensor]) -> None:

@@ -2,6 +2,7 @@
 
 import json
 import math
+import re
 import signal
 import sys
 from contextlib import ExitStack
@@ -211,6 +212,9 @@ def test_alone_it_opens_no_port_and_resumes_after_ctrl_c(tmp_path):
             assert not process.net_connections("inet")
         assert run.stop(run.owner, signal.SIGINT) == 130
         assert run.log(run.owner).endswith("run the same command to resume\n")
+        run.begin("stopped", "status", run.folder)
+        assert run.ended("stopped") == 3
+        assert re.search(r"is stopped at \d+%; .* geo-diloco finetune .*--to model", run.log("stopped"))
 
         run.repeat()
         run.allow(math.inf)

@@ -17,6 +17,7 @@ from geo_diloco.node.resources import estimates as resources
 from geo_diloco.node.resources.estimates import DiskShortageError, check_resources, check_script, estimate
 from geo_diloco.node.resources.fitting import fit_learner
 from geo_diloco.numerics.fragments import Layout, TensorSpec
+from geo_diloco.runtime.storage.store import DISK_RESERVE_BYTES
 from geo_diloco.training.models.bounds import MemoryShortageError
 from tests.support.node.large_run import LAYOUT, MANIFEST
 
@@ -45,12 +46,20 @@ def test_a_script_is_refused_for_its_gradients_and_only_warned_about_activations
 
 
 def test_a_peers_own_files_count_as_available_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    free = estimate(MANIFEST, LAYOUT, "follower").disk_bytes - 10
+    free = estimate(MANIFEST, LAYOUT, "follower").disk_bytes + DISK_RESERVE_BYTES - 10
     monkeypatch.setattr(shutil, "disk_usage", lambda path: SimpleNamespace(free=free))
     with pytest.raises(ResourceError, match=r"disk space.*--run-dir"):
         check_resources(MANIFEST, LAYOUT, "follower", PeerConfig(), tmp_path)
     (tmp_path / "blob").write_bytes(bytes(10))
     check_resources(MANIFEST, LAYOUT, "follower", PeerConfig(), tmp_path)
+
+
+def test_a_full_default_folder_is_moved_without_a_flag(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    monkeypatch.setattr(shutil, "disk_usage", lambda path: SimpleNamespace(free=DISK_RESERVE_BYTES))
+    with pytest.raises(ResourceError, match="XDG_STATE_HOME") as raised:
+        check_resources(MANIFEST, LAYOUT, "follower", PeerConfig(), tmp_path / "geo_diloco/runs/a")
+    assert "--run-dir" not in str(raised.value)
 
 
 def test_local_ranks_add_up_and_fsdp_divides_the_state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
