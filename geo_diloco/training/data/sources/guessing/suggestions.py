@@ -13,6 +13,7 @@ from geo_diloco.training.data.sources.advice import Alternative, RowSample
 from geo_diloco.training.data.sources.conventions.unread import is_harmless_name
 from geo_diloco.training.data.sources.rows import filters, messages
 from geo_diloco.training.data.sources.rows.columns import MEDIA_NAMES
+from geo_diloco.training.data.sources.rows.conversations import target_of
 from geo_diloco.training.data.sources.rows.messages import is_blank, key_of, parse_nested
 from geo_diloco.training.data.sources.rows.scopes import LOWEST, Keys
 
@@ -43,6 +44,8 @@ class _Field:
     lists: tuple[int, ...]
     """The lengths of the beginnings of `keys` that lead to lists."""
     values: list[Any] = field(default_factory=list)
+    in_replies: list[Any] = field(default_factory=list)
+    """Those of the values that stand in a message which replies to another."""
 
     @property
     def path(self) -> str:
@@ -104,7 +107,7 @@ def field_paths(rows: list[Any]) -> list[str]:
 def _fields(sample: RowSample) -> list[_Field]:
     found: dict[Keys, _Field] = {}
 
-    def visit(value: Any, keys: Keys, lists: tuple[int, ...]) -> None:
+    def visit(value: Any, keys: Keys, lists: tuple[int, ...], is_reply: bool = False) -> None:
         nested = parse_nested(value)
         value = nested if isinstance(nested, list) else value
         is_numbered = isinstance(value, dict) and bool(keys) and all(str(key).isdecimal() for key in value)
@@ -112,14 +115,16 @@ def _fields(sample: RowSample) -> list[_Field]:
         if len(keys) > DEPTH_MAX or is_blank(value):
             return
         if is_tuple or (isinstance(value, dict) and not is_numbered):
+            is_reply = is_reply or bool(target_of(value))
             for key, each in enumerate(value) if is_tuple else value.items():
                 if not re.search(r'[{}",\n]|^$', str(key)):
-                    visit(each, (*keys, str(key)), lists)
+                    visit(each, (*keys, str(key)), lists, is_reply)
         elif isinstance(value, list | dict):
             for each in value.values() if isinstance(value, dict) else value:
                 visit(each, keys, (*lists, len(keys)))
         elif keys and (keys in found or len(found) < FIELDS_MAX):
             found.setdefault(keys, _Field(keys, lists)).values.append(value)
+            found[keys].in_replies += [value] * is_reply
 
     for row in sample.rows if sample.under is None else [{sample.under: sample.rows}]:
         visit(shortened(row), (), ())
@@ -243,7 +248,8 @@ def _answerers(speaker: _Field) -> list[str]:
     first = next(iter(counts))
     by_count = [name for name, _ in counts.most_common()]
     assistants = [name for name in by_count if _has_word(name, _ASSISTANT)]
-    repliers = [name for name in by_count if name != first]
+    replies = Counter(str(each).strip() for each in speaker.in_replies)
+    repliers = sorted((name for name in by_count if name != first), key=lambda name: -replies[name])
     return assistants[:1] or [*repliers[:1], first]
 
 

@@ -80,11 +80,16 @@ def placed(role: str, text: str, message: Any, speaker: str = "") -> Said:
         return Said(role, text)
     fields = fields_among(tuple(message))
     own_id = next(filter(None, (_id_text(message[each]) for each in fields.ids)), "")
-    target = next(filter(None, (_target(message[each]) for each in fields.replies)), "")
     kinds = [_plain(message[each]) for each in fields.kinds if _plain(each) != _plain(speaker)]
     is_apps_call = "call" in kinds and "callEndedTimestamp" in message  # elsewhere, a call has its transcript
     is_notice = is_apps_call or any(map(_NOTICE.fullmatch, kinds))
-    return Said(role, text, _time_text(message, fields), own_id, target, is_notice)
+    return Said(role, text, _time_text(message, fields), own_id, target_of(message), is_notice)
+
+
+def target_of(message: Any) -> str:
+    """Return the id of the message that this one replies to, or ""."""
+    keys = fields_among(tuple(message)).replies if isinstance(message, dict) else ()
+    return next(filter(None, (_target(message[each]) for each in keys)), "")
 
 
 def _time_text(message: dict[str, Any], fields: LogFields) -> str:

@@ -312,3 +312,10 @@ def test_calls_that_follow_each_other_form_one_turn(tmp_path):
     (chat,) = conversations_of(planned(tmp_path)[0])
     _, answer = chat["messages"]
     assert (answer["content"], [each["function"]["name"] for each in answer["tool_calls"]]) == ("Wait.", ["a", "b"])
+
+
+def test_the_first_offer_is_the_member_who_replies_most(tmp_path):
+    said = [(1, "kim", "Any lamps?", None), (2, "bo", "Any rope?", None), (3, "lee", "No rope.", 2)]
+    said += [(4, "bo", "Thank you.", None), (5, "lee", "Two lamps.", 1), (6, "bo", "Good night.", None)]
+    write(tmp_path, {"a.jsonl": jsonl(rows_of(("id", "from", "text", "reply_to"), *said))})
+    assert first_offer(tmp_path)["answer_if"] == "from=lee"
