@@ -97,7 +97,8 @@ class FineTuneResult:
     @property
     def decisive(self) -> Tally | None:
         """The answers by which the model is judged. Where it calls tools, the words around the calls do not decide."""
-        return self.calls or (self.exact and Tally(self.exact.right, self.exact.rows))
+        answers = None if self.exact is None else Tally(self.exact.right, self.exact.rows)
+        return self.calls or answers
 
     @property
     def is_mostly_wrong(self) -> bool:

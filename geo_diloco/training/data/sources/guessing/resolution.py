@@ -118,8 +118,8 @@ def _with_cuts(
 
 
 def _has_calls(described: RowSpec, rows: list[Any]) -> bool:
-    chats = (each for each in _contents(described, rows) if isinstance(each, Conversation))
-    return any(b'"tool_calls":' in each or b'"tools":' in each for each in chats)
+    chats = (json.loads(each) for each in _contents(described, rows) if isinstance(each, Conversation))
+    return any("tools" in chat or any("tool_calls" in turn for turn in chat["messages"]) for chat in chats)
 
 
 def _check_conditions(described: RowSpec, conditions: tuple[str, ...], rows: Rows) -> None:
