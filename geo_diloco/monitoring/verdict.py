@@ -42,7 +42,7 @@ FEW_ANSWERS = 30
 """Fewer leave a share uncertain by more than about a sixth."""
 
 
-class Tally(NamedTuple):
+class RightAnswers(NamedTuple):
     right: int
     total: int
 
@@ -88,16 +88,16 @@ class FineTuneResult:
     """The general questions that the base answers rightly, and those of them that the final model does."""
 
     @property
-    def calls(self) -> Tally | None:
+    def calls(self) -> RightAnswers | None:
         """The final model's tool calls: by value if some were generated, and otherwise token for token."""
         if self.samples.after is not None and (generated := self.samples.after.right_calls):
-            return Tally(sum(generated), len(generated))
-        return Tally(self.exact.right_calls, self.exact.calls) if self.exact and self.exact.calls else None
+            return RightAnswers(sum(generated), len(generated))
+        return RightAnswers(self.exact.right_calls, self.exact.calls) if self.exact and self.exact.calls else None
 
     @property
-    def decisive(self) -> Tally | None:
+    def decisive(self) -> RightAnswers | None:
         """The answers by which the model is judged. Where it calls tools, the words around the calls do not decide."""
-        answers = None if self.exact is None else Tally(self.exact.right, self.exact.rows)
+        answers = None if self.exact is None else RightAnswers(self.exact.right, self.exact.rows)
         return self.calls or answers
 
     @property
@@ -111,9 +111,9 @@ class FineTuneResult:
     @property
     def may_be_mostly_wrong(self) -> bool:
         """Whether its few answers, of which some are wrong, can't show that most are right."""
-        if (tally := self.decisive) is None or not self.has_few_answers or tally.right == tally.total:
+        if (answers := self.decisive) is None or not self.has_few_answers or answers.right == answers.total:
             return False
-        return share_interval(*tally)[0] < EXACT_ENOUGH
+        return share_interval(*answers)[0] < EXACT_ENOUGH
 
     @property
     def has_recurring_answers(self) -> bool:

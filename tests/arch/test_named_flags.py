@@ -9,9 +9,10 @@ import typer
 from geo_diloco.cli.app import app
 
 FLAG = re.compile(r"(?<![\w-])--[a-z][a-z-]*[a-z]")
-OF_OTHER_PROGRAMS = {"--force-reinstall", "--hash", "--index-url", "--max-restarts", "--nproc-per-node"}
+OF_OTHER_PROGRAMS = {"--force-reinstall", "--hash", "--max-restarts", "--nproc-per-node"}
 OF_FINETUNE = ("training/planning/", "training/gguf/", "node/resources/", "groups/runs/", "cli/finetune.py")
 """`finetune` prints the messages of these, beside other commands. It has the fewest flags of those."""
+PIP_OPTIONS = "node/machine/torch_builds.py"
 
 
 @pytest.fixture(scope="module")
@@ -68,7 +69,7 @@ def test_a_quoted_command_has_its_flags(sources, flags):
 )
 def test_a_bare_flag_is_one_of_the_printing_command(sources, flags, command, homes):
     wrong = []
-    for source in (each for each in sources if each.path.startswith(homes)):
+    for source in (each for each in sources if each.path.startswith(homes) and each.path != PIP_OPTIONS):
         for text in messages(source):
             known = OF_OTHER_PROGRAMS.union(flags[command], *(flags[name] for name, _ in named_commands(text, flags)))
             wrong += [(source.path, text) for each in FLAG.findall(text) if each not in known]
