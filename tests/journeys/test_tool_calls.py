@@ -4,6 +4,7 @@ import json
 import math
 import re
 import shutil
+from dataclasses import replace
 from importlib import resources
 
 import pytest
@@ -14,11 +15,13 @@ from geo_diloco.cli.app import app
 from geo_diloco.training.chat.modelfile import modelfile_text
 from geo_diloco.training.chat.prompting import Prompting
 from geo_diloco.training.gguf.launch import prepare_launch
-from tests.journeys import gguf
-from tests.journeys.choices import Journey
+from tests.journeys import checks, gguf
+from tests.journeys.choices import Data, Journey, Machine
+from tests.journeys.run import Run
 from tests.journeys.test_verdict import UnpacedRun
 from tests.support.chats import COLOURS, WORDS, chat_tokenizer, published_template, save_chat_model, turns, write_chats
 from tests.support.ollama import ollama_server
+from tests.support.releases import RELEASE_013
 
 pytestmark = [pytest.mark.slow, pytest.mark.integration]
 
@@ -49,17 +52,56 @@ def plain_calls(folder, questions):
         yield json.loads(re.search("<tool_call>(.*)</tool_call>", text)[1])
 
 
+def save_base(folder):
+    return save_chat_model(folder, published_template("smollm2"), hidden_size=64, intermediate_size=128)
+
+
+def write_dialogues(path, pairs):
+    return write_chats(path, [dialogue(*each) for each in pairs], tools=TOOLS)
+
+
+class LongRowsRun(Run):
+    """A row with tools does not fit the other journeys' sequences."""
+
+    def plan_flags(self, epochs):
+        return ["--epochs", epochs, "--learning-rate", 0.005]
+
+
+@pytest.mark.parametrize("first", [Machine("default"), Machine("v013", release=RELEASE_013)], ids=lambda it: it.name)
+def test_eight_learners_keep_the_tools_through_a_takeover(tmp_path, first):
+    """The first learner's standby finishes the run, and the export comes from its folder."""
+    data = Data("tools", "jsonl", write_dialogues, init_flags=("--chat-template", "chatml"))
+    journey = Journey.named("takeover-llama_wide-default-full-messages-open-syncer_folder-8")
+    journey = replace(journey, data=data, machine=first)
+    pairs = [(f"{word} {thing}", "blue") for word in WORDS for thing in COLOURS]
+    with LongRowsRun(tmp_path, journey, save_base(tmp_path / "base")) as run:
+        run.init(pairs[1:], epochs=30)
+        run.open()
+        run.train()
+        run.command("export", run.syncer, "--to", "model")
+        run.end()
+        checks.replay_passes(run)
+        checks.no_traceback(run)
+
+    model = tmp_path / "model"
+    call = call_of("blue")["tool_calls"][0]["function"]
+    assert command("chat", model, typed=pairs[0][0]) == f"<tool_call>{json.dumps(call)}</tool_call>\n"
+    assert ".Tools" in (model / "Modelfile").read_text()
+    unseen = write_dialogues(tmp_path / "unseen.jsonl", pairs[:1])
+    calls = json.loads(command("evaluate", model, unseen, "--json", "--max-tokens", 80))["calls"]
+    assert (calls["right"], calls["scored"]) == (1, 1)
+
+
 def test_calls_are_scored_and_made(tmp_path, capsys):
-    base = save_chat_model(tmp_path / "base", published_template("smollm2"), hidden_size=64, intermediate_size=128)
+    base = save_base(tmp_path / "base")
     colours = {f"{word} {thing}": "blue" for word in WORDS for thing in COLOURS}  # so that no rounding decides a call
     unseen = {question: colours.pop(question) for question in list(colours)[::7][:10]}
     unseen |= dict.fromkeys(list(unseen)[6:], "pink")  # no model can know these
-    rows = [dialogue(*each) for each in colours.items()]
-    test = write_chats(tmp_path / "test.jsonl", [dialogue(*each) for each in unseen.items()], tools=TOOLS)
+    test = write_dialogues(tmp_path / "test.jsonl", unseen.items())
     cut = write_chats(tmp_path / "cut.jsonl", [dialogue(*each)[:2] for each in unseen.items()], tools=TOOLS)
     model = tmp_path / "model"
     with UnpacedRun(tmp_path, JOURNEY, base) as run:
-        write_chats(tmp_path / "rows.jsonl", rows, tools=TOOLS)
+        write_dialogues(tmp_path / "rows.jsonl", colours.items())
         plan = "--no-lora", "--epochs", 10, "--learning-rate", 0.005
         run.finetune("model", *plan, "--chat-template", "chatml", "--test-data", test)
         run.wait_ready(run.learners)
