@@ -82,4 +82,8 @@ def add_gguf(converter: GgufConverter, folder: Path, retry: str) -> None:
         say(printable(f"warning: the Modelfile can't pass tools to this model, because {why}; {remedy}"), err=True)
     file = folder / GGUF_FILE
     size = size_text(file.stat().st_size)
-    answer(f"wrote {file} ({converter.weight_type}, {size}); run it in llama.cpp with:\n  {command_line(command)}")
+    ollama = command_line(["ollama", "create", "my-model", "--file", str(folder / "Modelfile")])
+    answer(
+        f"wrote {file} ({converter.weight_type}, {size}); add it to Ollama with:\n  {ollama}\n"
+        f"or run it in llama.cpp with:\n  {command_line(command)}"
+    )

@@ -87,7 +87,7 @@ class Survey:
         shortened = sum(len(each) > length for each in self.examples) - skipped["too_long"]
         empty = "skipped: empty" + ", or not kept by data.keep_rows" * self.is_filtered
         if self.answer_if is not None:
-            empty += f", or a chat without an answer by {printable(self.answer_if)}"
+            empty += f", or a chat in which {printable(self.answer_if)} answers no message"
         elif self.examples:
             empty += ", or with a blank prompt"
         found = {f"cut to {length:,} tokens": self.scale * shortened, empty: self.empty * with_empty}

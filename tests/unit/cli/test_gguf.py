@@ -121,7 +121,9 @@ def test_the_printed_command_names_the_quantised_file_and_the_system_turn(knows_
     (model / "chat_template.jinja").write_text("{{ messages }}")
     (model / "geo_diloco.json").write_text(json.dumps({"prompting": {"system": system}}))
     add_gguf(converter_for("Q4_0"), model, "repeat it")
-    program, *words = shlex.split(capsys.readouterr().out.splitlines()[-1])
+    *_, for_ollama, _, for_llama_cpp = capsys.readouterr().out.splitlines()
+    assert shlex.split(for_ollama) == ["ollama", "create", "my-model", "--file", str(model / "Modelfile")]
+    program, *words = shlex.split(for_llama_cpp)
     assert program == "llama-cli"
     size = Path(words[words.index("--model") + 1]).stat().st_size
     assert 0 < size < (model / "model.safetensors").stat().st_size / 2

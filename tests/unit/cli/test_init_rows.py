@@ -244,7 +244,7 @@ def test_a_table_of_messages_needs_only_its_answerer_and_unanswered_chats_are_co
     Path("log.csv").write_bytes(table(rows[:-1]))
     Path("unseen.jsonl").write_bytes(jsonl(rows[-2:]))
     output = init("log.csv", "--answer-if", "interlocutor=therapist", "--test-data", "unseen.jsonl")
-    assert "1 row(s) skipped: empty, or a chat without an answer" in output
+    assert "1 row(s) skipped: empty, or a chat in which" in output
     assert examples() == [(asked(n), told(n)) for n in range(COUNT - 1)]
 
 

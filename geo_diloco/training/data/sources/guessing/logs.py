@@ -86,7 +86,7 @@ def reading_text(described: RowSpec) -> str:
         return "Slack's messages, with each day and each thread as a chat, and without notices"
     if described.messages_form == "whatsapp":
         return "WhatsApp's messages, without notices and attachments"
-    chats = "of one chat" if described.each == ALL_VALUES else f"of one chat for each {described.each!r}"
+    chats = "of one log" if described.each == ALL_VALUES else f"of one log for each {described.each!r}"
     return f"the rows as the messages {chats}"
 
 
@@ -109,6 +109,7 @@ def cutting_notes(reading: RowReading, messages: list[dict[str, Any]]) -> Iterat
         yield f"a reply follows the message that its {fields.replies[0]!r} names"
     if described.messages_form is None and any(each.is_notice for each in said):
         yield f"the messages that are notices by their {fields.kinds[0]!r} are left out"
+    yield "messages that get no answer are left out"
 
 
 def _names(messages: list[dict[str, Any]]) -> tuple[str, ...]:

@@ -240,6 +240,7 @@ def test_a_ticket_outlasts_a_night_and_the_printed_flag_keeps_a_log_whole(tmp_pa
     for name, each in (("b.json", "messages"), ("c.csv", "*")):
         notes = "\n".join(find(tmp_path / name, chat=ChatSpec(), rows=(log("who=lee", each),)).notes)
         field = re.search(r"a pause of over 2 hours .* --ignore-field (\S+)", notes)[1]
+        assert "messages that get no answer are left out" in notes
         assert chats(tmp_path / name, log("who=lee", each)) == CUT
         assert len(chats(tmp_path / name, log("who=lee", each), ignored_fields=(field,))) == 1
 
