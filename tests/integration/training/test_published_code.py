@@ -287,6 +287,7 @@ def test_lines_for_a_script_run(name, tmp_path, trains):
 
 
 @covers("post-training: Lightning")
+@pytest.mark.filterwarnings("ignore:The `srun` command is available")  # .ci/tools installs it
 def test_lines_for_lightning(name, tmp_path, monkeypatch):
     import lightning
 
