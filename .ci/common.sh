@@ -47,10 +47,10 @@ finish() {
 }
 
 # Run a command with the processor time that the others leave. Linux shares that time among sessions first.
+# A signal to the job's process group does not reach a new session, so the command ends with its parent.
 when_idle() {
-    setsid --wait nice -n 19 sh -c '{ echo 19 >/proc/self/autogroup; } 2>/dev/null; exec "$@"' sh "$@" &
-    trap "kill -- -$! 2>/dev/null" TERM
-    wait $!
+    setsid --wait setpriv --pdeathsig TERM nice -n 19 \
+        sh -c '{ echo 19 >/proc/self/autogroup; } 2>/dev/null; exec "$@"' sh "$@"
 }
 
 tools() {
