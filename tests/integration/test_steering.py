@@ -139,8 +139,11 @@ def test_a_cooldown_survives_a_failover_and_an_extension_goes_on_from_before_it(
             assert peers.stop(name) == 0
 
     assert rates[0] == RATE and rates[-1] < 0.05 * RATE and all(later <= earlier for earlier, later in pairwise(rates))
-    assert end["tokens_total"] == pytest.approx(mark + 32_000, abs=500)
-    restores = [each for each in read_entries(founder / "chain.jsonl") if each.kind == "commit" and each.restores]
+    commits = [each for each in read_entries(founder / "chain.jsonl") if each.kind == "commit"]
+    at_budget = [each for each in commits[: end["commits"]] if each.tokens_total >= mark + 32_000]
+    assert at_budget == [each for each in commits[: end["commits"]] if each.progress == 1]
+    assert 1 <= len(at_budget) <= 5  # then each of two fragments may have an open round, and has a closing one
+    restores = [each for each in commits if each.restores]
     assert tuple(each.state_digest for each in restores) == kept.digests
     assert {kept.commit, end["commits"]} <= {
         each["snapshot"] for each in list_snapshots(founder) if each["kept_tokens"]

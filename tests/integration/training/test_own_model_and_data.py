@@ -75,7 +75,8 @@ def test_three_sites_with_unlike_data_all_gain_and_share_no_row(tmp_path, monkey
         (data / name / "rows.jsonl").write_text("".join(json.dumps({"text": each}) + "\n" for each in texts))
     flags = ("--own-data", "--sequence-length", 256, "--learning-rate", 0.01, "--device", "cpu")
     command("init", tmp_path / "run.toml", "--model", base, *flags)
-    changes = {"stop": {"tokens": 10**9}, "inner": {"warmup_steps": 5}, "evaluation": {"every_seconds": 1}}
+    stop = {"tokens": 8_000_000}  # on a busy host, a site measures only once in each sixteenth of the run
+    changes = {"stop": stop, "inner": {"warmup_steps": 5}, "evaluation": {"every_seconds": 1}}
     edit(tmp_path / "run.toml", sync={"interval_steps": 8, "num_fragments": 2}, data={"batch_size": 2}, **changes)
     with Peers(tmp_path) as peers:
         invite = peers.found()
