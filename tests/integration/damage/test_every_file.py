@@ -47,6 +47,7 @@ SERVER = [
     "addresses.json",
     "chain-base.jsonl",
     "invite.txt",
+    "names.json",
     "ports.json",
     "state/chain-base.jsonl",
     "state/snapshot-*",
