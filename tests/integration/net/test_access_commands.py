@@ -34,8 +34,10 @@ def owner(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Owner:
 
 def test_revocation_and_rotation_outlast_the_founder(owner: Owner) -> None:
     def revoke_learner() -> None:
-        prefix = founder.status()["learners"][0]["peer"][:8]
-        assert f"learner, invite 'Zoë': {prefix}" in status_text(founder.status())
+        status = founder.status()
+        peer = status["learners"][0]["peer"]
+        prefix = peer[:8]
+        assert f"learner, invite 'Zoë': {status['names'][peer]} ({prefix})" in status_text(status)
         result = owner("revoke", prefix)
         assert result["state"] == "durable" and "new identity" in result["notes"][0]
 
