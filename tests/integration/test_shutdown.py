@@ -104,7 +104,7 @@ def test_a_founder_leaves_at_any_moment_and_goes_on_unheard(started: Started, cl
     assert again.stdout is not None
     again.stdout.close()  # nobody reads what it says: it goes on
     started.wait((started.root / "run" / "invite.txt").exists, "invite")
-    started.wait(lambda: "of the run is done" in started.said(), "progress line")
+    started.wait(lambda: "0 tokens are merged" in started.said(), "progress line")
     assert again.poll() is None, started.said()
     started.leaves(again, signal.SIGINT)
     back = f"the run waits until this peer is back: `geo-diloco start {started.root / 'run'}`"
