@@ -4,6 +4,7 @@ import json
 import re
 import subprocess
 from pathlib import Path
+from textwrap import indent
 
 import pytest
 from typer.testing import CliRunner
@@ -32,7 +33,8 @@ def test_a_cnn_script_joins_with_five_changed_lines(tmp_path, monkeypatch, repos
     diff, metrics = (re.findall(rf"```{kind}\n(.*?)```", guide, re.DOTALL)[0] for kind in ("diff", "python"))
     assert sum(line.startswith("+") for line in diff.splitlines()) <= 5
     script = "\n".join(line[1:] for line in diff.splitlines() if not line.startswith("-"))
-    (tmp_path / "train.py").write_text(script.replace("\n\ndef train", f"\n{metrics}\n\ndef train"))
+    method = indent(metrics, "    ")
+    (tmp_path / "train.py").write_text(script.replace("\n\ndef train", f"\n{method}\n\ndef train"))
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
     monkeypatch.setenv("GEO_DILOCO_PACE_MS", "20")

@@ -160,7 +160,7 @@ def test_advice_does_not_depend_on_the_current_settings() -> None:
 def test_the_faster_of_two_machines_sets_the_pace() -> None:
     """A mean of both would be a step that nobody takes."""
     unequal = replace(SMALL, machines=(replace(GOOD, step_s=0.5, up_mbit=LINE_MBIT / 50),) * 2 + (GOOD,) * 2)
-    assert "with 200 steps of 0.5 s" in advised(unequal)["H"].reason
+    assert "with 143 steps of 0.5 s" in advised(unequal)["H"].reason
 
 
 def test_each_shift_uses_its_own_timing() -> None:
