@@ -120,14 +120,14 @@ LINE_MBIT = 1e6 * CODECS["int4"].typical_bits / 1e6
 def test_advice_depends_on_link_speeds() -> None:
     thin = replace(SMALL, machines=(replace(GOOD, name="thin", up_mbit=LINE_MBIT / 40),) * 4)
     rules = advised(thin)
-    assert (rules["K"].value, rules["H"].value, rules["codec"].value) == ("2", "96", "int4")
+    assert (rules["K"].value, rules["H"].value, rules["codec"].value) == ("2", "64", "int4")
     assert rules["tau"].value == "0"
     assert "thin" in rules["H"].reason and "Mbit/s up" in rules["H"].reason and "40 s" in rules["H"].reason
     assert advised(SMALL)["H"].value == "24"
     one_thin = replace(SMALL, machines=(GOOD,) * 19 + (replace(GOOD, up_mbit=0.001),))
     assert advised(one_thin)["H"].value == "24"
     down = advised(replace(SMALL, machines=(replace(GOOD, down_mbit=LINE_MBIT / 40),) * 4))["H"]
-    assert down.value == "96" and "Mbit/s down" in down.reason
+    assert down.value == "64" and "Mbit/s down" in down.reason
 
 
 def test_the_advised_quorum_ignores_absent_machines_and_volunteers() -> None:
@@ -152,9 +152,9 @@ def test_advice_does_not_depend_on_the_current_settings() -> None:
     suggested, advice = advise(thin, outcome, outcome)
     again, changed = advise(others, outcome, outcome)
     assert suggested == again
-    assert [each.value for each in advice] == [each.value for each in changed] == ["2", "64", "0", "int4"]
+    assert [each.value for each in advice] == [each.value for each in changed] == ["2", "48", "0", "int4"]
     assert [each.now for each in changed] == ["3", "512", "100", "none"]
-    assert (suggested.quorum, suggested.interval_steps, suggested.overlap_steps, suggested.codec) == (2, 64, 0, "int4")
+    assert (suggested.quorum, suggested.interval_steps, suggested.overlap_steps, suggested.codec) == (2, 48, 0, "int4")
 
 
 def test_the_faster_of_two_machines_sets_the_pace() -> None:

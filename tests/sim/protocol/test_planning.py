@@ -147,7 +147,7 @@ def test_a_step_that_cannot_be_split_gets_a_short_interval_and_warm_up():
     assert run.core.rules.inner.warmup_steps == 3
     assert run.core.rules.inner.betas == (0.43, 0.95)
     assert run.core.rules.sync.interval_steps <= 8
-    assert "more learners would finish sooner at a higher loss" in run.status().plan.text
+    assert "more learners would finish sooner, but at a higher loss" in run.status().plan.text
 
 
 def test_steps_follow_speed():
