@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import socket
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 assert sys.platform == "win32"
@@ -39,7 +40,10 @@ class _RetryingProactor(asyncio.IocpProactor):
 
 
 def serving_loop() -> asyncio.AbstractEventLoop:
-    loop = asyncio.ProactorEventLoop(_RetryingProactor())
+    # A loop that the main thread creates takes over the signal wakeup socket. A signal then prints a traceback if that
+    # socket is full or closed, and no longer wakes the script's own loop.
+    with ThreadPoolExecutor(1) as pool:
+        loop = pool.submit(asyncio.ProactorEventLoop, _RetryingProactor()).result()
     loop.set_exception_handler(_report)
     return loop
 

@@ -3,12 +3,14 @@
 import asyncio
 import errno
 import os
+import signal
 import socket
 from contextlib import closing
 from types import SimpleNamespace
 
 import pytest
 
+from geo_diloco.node.api.thread import NodeThread
 from geo_diloco.node.control.channel import CommandServer, PeerState, send_request, sockets_of
 from geo_diloco.system import local_socket, network
 from tests.support.systems import IS_WINE, is_private, windows_only
@@ -90,3 +92,16 @@ def test_a_server_outlives_a_client_that_was_lost_before_it_was_accepted(monkeyp
     monkeypatch.setattr(asyncio.IocpProactor, "accept", lose_one)
     with asyncio.Runner(loop_factory=network.new_event_loop) as runner:
         assert runner.run(ask()) == b"hello"
+
+
+def test_the_nodes_loop_leaves_the_signals_to_the_script():
+    """On Windows, a signal would print a traceback whenever that loop's socket is full or closed."""
+    reader, writer = socket.socketpair()
+    with reader, writer:
+        writer.setblocking(False)
+        before = signal.set_wakeup_fd(writer.fileno())
+        try:
+            NodeThread("node").stop(timeout_s=60)
+        finally:
+            after = signal.set_wakeup_fd(before)
+        assert after == writer.fileno()
