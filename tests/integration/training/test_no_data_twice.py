@@ -36,7 +36,8 @@ class RecordedRun(ElectedRun):
             model=replace(manifest.model, factory_arguments={"width": 8}),
             data=replace(manifest.data, source=str(root / "corpus.txt"), serve=True, sequence_length=LENGTH),
             election=replace(manifest.election, lease_seconds=8.0),
-            sync=replace(manifest.sync, interval_steps=64),
+            # A kill repeats the steps since the last commit. Three kills at this interval come to about 0.3%.
+            sync=replace(manifest.sync, interval_steps=16),
         )
         (root / "run.toml").write_text(toml_from_manifest(manifest), "utf-8")
 
@@ -93,7 +94,7 @@ def test_an_epoch_repeats_and_skips_at_most_half_a_percent(tmp_path: Path, is_wh
         run.learners[3].wait()
         run.train(3)
         run.process_of(run.syncer()[0] or tmp_path / "founder").kill()
-        run.wait_commits(4)
+        run.wait_commits(10)
         run.close()  # kills every process; learner 1 never returns
         assert not run.is_epoch_over()
         run.start_standby(1)
@@ -102,7 +103,7 @@ def test_an_epoch_repeats_and_skips_at_most_half_a_percent(tmp_path: Path, is_wh
         run.train(6)  # a newcomer is first
         run.train(3)
         while is_whole and not run.is_epoch_over():
-            run.wait_commits(25)
+            run.wait_commits(100)
     read, epoch = run.rows("*.rows"), set(run.rows("epoch"))
     repeated, skipped = (len(read) - len(set(read))) / len(epoch), len(epoch - set(read)) / len(epoch)
     print(f"repeated {repeated:.3%}, skipped {skipped:.3%} of {len(epoch) * LENGTH} tokens")
