@@ -57,8 +57,11 @@ class RelayedRun(Peers):
             self.addresses[name] = self.wait_printed(name)["relay"]
 
     def kill(self, *names):
+        """Kill them together. On a busy host, one relay could otherwise answer while the other's end is awaited."""
         for name in names:
-            self.stop(name, signal.SIGKILL)
+            self.processes[name].kill()
+        for name in names:
+            self.ended(name)
 
     def relay_flags(self, *names):
         return [word for name in names for word in ("--relay", self.addresses[name])]
