@@ -107,14 +107,15 @@ def test_a_run_is_steered_loses_its_syncer_cools_down_and_goes_on(tmp_path):
         run.until(lambda status: status["commits"] > before["commits"] + 8, "merges through the other relay")
         run.stop(run.owner, signal.SIGKILL)
         missed = max(each for each in run.kept() if each % KEEP_EVERY == 0) + 2 * KEEP_EVERY
-        run.until(lambda status: not status["is_founder"] and status["tokens_total"] > missed, "a new syncer's merges")
+        away = run.until(lambda status: not status["is_founder"] and status["tokens_total"] > missed, "a new syncer")
         run.command("finish", "founder", "--cooldown", "200k", "--wait")
 
         run.repeat()
         run.expect_end(run.owner)
         cooled = run.status_now()
         start = run.kept()[cooled["rules"]["cooldown_from"]["value"]]
-        assert missed in run.kept()
+        # A merge of the takeover's backlog can pass several multiples. Its snapshot is kept for the last of them.
+        assert run.kept().keys() & range(missed, away["tokens_total"] + 1, KEEP_EVERY)
         run.command("export", "founder", "--to", "cooled")
         run.command("export", "founder", "--to", "before", "--snapshot", start.commit)
 
