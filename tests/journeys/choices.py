@@ -1,5 +1,6 @@
 """The table of choices. To test a feature, add a value to `TABLE`; `cases.py` then pairs it with all other values."""
 
+import math
 from collections.abc import Callable
 from dataclasses import dataclass, field, fields, replace
 
@@ -46,6 +47,8 @@ class Training(Choice):
     """Whether the run plans its own rate, budget and sequences. `learning_rate` is then only the plain loop's."""
     epoch_factor: float = 1
     """Scales the budget. A continued adapter must first unlearn other facts, and until then its answers may ramble."""
+    model_factor_max: float = math.inf
+    """Limits the model's `epoch_factor`. Full fine-tuning learns the task sooner than an adapter, and then overfits."""
     init_flags: tuple = ()
     join_flags: tuple = ()
 
@@ -143,7 +146,7 @@ TABLE = {
         Machine("v060", release=RELEASE_060, cost=8),
     ],
     "training": [
-        Training("full", 0.002, has_adapter=False),
+        Training("full", 0.002, has_adapter=False, model_factor_max=1.5),
         Training("lora", 0.005, init_flags=("--lora",)),
         Training("qlora", 0.005, init_flags=("--lora",), join_flags=("--quantize-base",), cost=2),
         Training("continued", 0.005, continues_adapter=True, epoch_factor=1.5),
@@ -341,7 +344,8 @@ class Journey:
     def epochs(self):
         if self.training.has_defaults:
             return DEFAULT_EPOCHS
-        return self.fleet.epochs * self.model.epoch_factor * self.training.epoch_factor
+        model_factor = min(self.model.epoch_factor, self.training.model_factor_max)
+        return self.fleet.epochs * model_factor * self.training.epoch_factor
 
     @property
     def adapts_router(self):
