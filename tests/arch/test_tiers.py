@@ -6,7 +6,7 @@ import pytest
 import yaml
 
 from tests.journeys.choices import TABLE, Journey
-from tests.support.releases import RELEASE_013
+from tests.support.releases import RELEASE_014
 from tests.support.tiers import CI_MATCHES, CI_TESTS, WEEKLY_CASES
 
 
@@ -30,7 +30,7 @@ def test_the_listed_journeys_train_with_every_value_of_the_table():
 
 
 def test_the_list_runs_the_newest_release():
-    assert any("test_mixed_versions" in line and RELEASE_013 in line for line in CI_TESTS)
+    assert any("test_mixed_versions" in line and RELEASE_014 in line for line in CI_TESTS)
 
 
 def test_the_nightly_workflow_runs_every_part_of_the_release_check(repository):

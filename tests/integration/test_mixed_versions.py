@@ -15,7 +15,16 @@ from geo_diloco.version import __version__
 from tests.fixtures.groups import allow, founder_folder
 from tests.support.forks import REPOSITORY
 from tests.support.peers import Peers
-from tests.support.releases import RELEASE_012, RELEASE_013, RELEASE_050, RELEASE_060, WIRE_5, WIRE_6, released_code
+from tests.support.releases import (
+    RELEASE_012,
+    RELEASE_013,
+    RELEASE_014,
+    RELEASE_050,
+    RELEASE_060,
+    WIRE_5,
+    WIRE_6,
+    released_code,
+)
 from tests.support.stored_group import TRUSTED, StoredGroup
 from tests.support.stored_runs import commits_of
 from tests.support.tiers import weekly
@@ -32,7 +41,8 @@ election = { lease_seconds = 4.0, electors = 3, one_machine = true }
 PLAIN = 'model = { factory = "tests.support.tiny_language:tiny_language", factory_arguments = { width = 4 } }'
 WITH_BUFFERS = 'model = { factory = "tests.support.normalized_language:normalized_language" }'
 STRANGER = "a" * 64
-WITH_GROUPS = [RELEASE_012, RELEASE_013]
+WITH_TRUST = [RELEASE_013, RELEASE_014]
+WITH_GROUPS = [RELEASE_012, *WITH_TRUST]
 each_compatible_release = pytest.mark.parametrize("commit", [WIRE_6, RELEASE_050, RELEASE_060, *WITH_GROUPS])
 each_release_weekly = pytest.mark.parametrize("commit", [RELEASE_060, *WITH_GROUPS, *weekly(WIRE_6, RELEASE_050)])
 each_release_with_groups = pytest.mark.parametrize("commit", WITH_GROUPS)
@@ -218,7 +228,7 @@ def test_an_upgraded_member_completes_the_run_of_a_released_owner(tmp_path, comm
 
 
 @on_fixed_ports
-@pytest.mark.parametrize("commit", [RELEASE_013])
+@pytest.mark.parametrize("commit", WITH_TRUST)
 @pytest.mark.parametrize("released", ["owner", "member"])
 def test_a_trusted_member_finishes_a_detached_run_and_the_owner_collects_it(tmp_path, released, commit):
     code = {"owner": REPOSITORY, "member": REPOSITORY} | {released: released_code(commit)}

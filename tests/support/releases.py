@@ -17,6 +17,8 @@ RELEASE_012 = "b96b66f7"
 """0.12.0, the first release with groups."""
 RELEASE_013 = "da1106c0"
 """0.13.0, the first release with trusted members."""
+RELEASE_014 = "43c5393c"
+"""0.14.0, the first release with kept snapshots, cooldowns and several relays."""
 
 
 def released_code(commit):
