@@ -142,6 +142,7 @@ def _stand_by(config: PeerConfig, orders: BinaryIO, report: Report) -> None:
     with lasting_imports():
         from geo_diloco.node.api.launch import install_gc_policy, supervised
         from geo_diloco.node.api.standby import Standby
+        from geo_diloco.node.folder.allowance import record_allowance
         from geo_diloco.node.folder.rundir import RunDir
         from geo_diloco.node.machine.hardware import set_threads
         from geo_diloco.node.startup.consent import record_member
@@ -157,7 +158,9 @@ def _stand_by(config: PeerConfig, orders: BinaryIO, report: Report) -> None:
     def accept(manifest: RunManifest, corpus_bytes: int) -> None:
         has_data = config.data_dir is not None or manifest.data.own is not None  # a standby reads no site's own files
         _check_run(order.get("download_limit"), manifest, corpus_bytes, has_data_dir=has_data)
-        record_member(RunDir(Path(order["run_dir"])))
+        folder = RunDir(Path(order["run_dir"]))
+        record_member(folder)
+        record_allowance(folder, order.get("allowance"))
 
     with (
         supervised("standby", config) as (supervisor, signals),

@@ -237,6 +237,10 @@ class MemberFolder:
         kept_bytes = used_bytes(bases, *map(self.standby_folder, self.kept_runs())) - used_bytes(bases)
         return max(0, self.default_limit() - kept_bytes)
 
+    def allowance(self, run: str) -> int:
+        """Return what the other kept runs leave of `default_limit`."""
+        return max(0, self.default_limit() - self.kept_bytes(without=run))
+
     def limit_disk(self, max_disk: int, bases: Mapping[str, int]) -> None:
         """Delete other bases until they fit beside the current run, which has these."""
         limit = max_disk or self.default_limit()

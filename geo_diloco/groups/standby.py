@@ -159,7 +159,13 @@ class MemberStandby:
         settings["contacts"] = announced.standbys
         must_download = not self._membership.is_kept(announced.run)
         limit = self._membership.standby_download_limit() if has_default_limit and must_download else None
-        order = JoinOrder(invite=announced.standby_invite, run_dir=folder, settings=settings, download_limit=limit)
+        order = JoinOrder(
+            invite=announced.standby_invite,
+            run_dir=folder,
+            settings=settings,
+            download_limit=limit,
+            allowance=self._membership.allowance(announced.run) if has_default_limit else None,
+        )
         process.join(announced.run, order)
 
     def use_relays(self, relays: str) -> None:

@@ -18,6 +18,7 @@ from geo_diloco.config import PeerConfig
 from geo_diloco.errors import BlobError
 from geo_diloco.manifest import RunManifest
 from geo_diloco.node.context import NodeContext
+from geo_diloco.node.folder.allowance import allowance_left
 from geo_diloco.node.resources.estimates import estimate
 from geo_diloco.numerics.fragments import Layout
 from geo_diloco.runtime.storage.archive import KEPT_MAX, ArchivedSnapshot, SnapshotArchive, best_snapshot
@@ -141,10 +142,15 @@ class Archiver:
     def keep_limit(self) -> int:
         """Return the bytes that kept snapshots may take: half of the space that the rest of the run leaves."""
         try:
-            room = self._marked_bytes() + self._ctx.store.free_bytes() - RESERVE_COPIES * self._size
+            room = self._marked_bytes() + self._free_bytes() - RESERVE_COPIES * self._size
         except BlobError:  # the disk can't be used
             return 0
         return max(0, min(room // 2, KEPT_MAX * self._size))
+
+    def _free_bytes(self) -> int:
+        free = self._ctx.store.free_bytes()
+        allowed = allowance_left(self._ctx.run_dir)
+        return free if allowed is None else min(free, allowed)
 
     def can_keep(self) -> bool:
         return self._marked_bytes() + self._size <= self.keep_limit()

@@ -95,6 +95,15 @@ def test_a_standbys_download_has_a_default_limit(start):
     assert 0 < bench.standbys[-1].order.download_limit <= BASES_BYTES
 
 
+@pytest.mark.parametrize(
+    ("settings", "allowance"), [({}, BASES_BYTES), ({"volunteer": True}, BASES_BYTES), ({"max_disk": "90GB"}, None)]
+)
+def test_a_standby_is_told_the_default_disk_limit(start, machine, settings, allowance):
+    bench = start(**settings)
+    bench.tell(GroupStage.TRAINING, **TRUSTED)
+    assert bench.standbys[-1].order.allowance == allowance
+
+
 def test_a_resting_member_does_not_stand_by(start):
     bench = start()
     bench.tell(GroupStage.TRAINING, **TRUSTED)

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 import torch
 
+from geo_diloco.node.folder.allowance import record_allowance
 from geo_diloco.node.handlers import archive
 from geo_diloco.node.handlers.rollback import describe_jump
 from geo_diloco.node.resources.estimates import estimate
@@ -59,6 +60,23 @@ def test_an_estimate_in_a_script_runs_last_sweep_does_not_beat_the_final_model(t
     archiver.offer(20, 0.7, map(torch.zeros, LAYOUT.num_elements), is_final=True)
     ctx.chain.close()
     assert SnapshotArchive(tmp_path / "snapshots").find("best").commit == best
+
+
+def test_kept_snapshots_stay_within_a_members_default_disk_limit(tmp_path: Path) -> None:
+    (tmp_path / "checkpoint-of-the-learner").write_bytes(bytes(4 * 10**6))
+    ctx = node_context("syncer", tmp_path / "standby", MANIFEST, LAYOUT)
+    record_allowance(ctx.run_dir, 12 * 10**6)
+    archiver = archive.Archiver(ctx)
+    record = ArchivedSnapshot(
+        commit=0, loss=None, saved_at=0, periodic=False, layout_digest=LAYOUT.digest, num_elements=LAYOUT.num_elements
+    )
+    for commit in range(1, 10):
+        if archiver.can_keep():
+            archiver.keep(replace(record, commit=commit, marks=(commit,)), map(torch.zeros, LAYOUT.num_elements))
+    assert len(SnapshotArchive(ctx.run_dir.snapshots).records()) == 2  # half of 12 - 4 MB, less three copies
+    record_allowance(ctx.run_dir, None)
+    assert archiver.can_keep()
+    ctx.chain.close()
 
 
 def test_losses_on_other_sequences_are_not_compared(tmp_path: Path) -> None:
