@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from tests.fixtures.archives import read_all
 from tests.support.project_files import project_files
 
 # Written so that this file does not contain what it looks for.
@@ -27,11 +28,12 @@ ALLOWED = {
 
 @pytest.fixture(scope="module")
 def texts(repository: Path, tracked: list[Path]) -> list[tuple[str, str]]:
-    """Of every tracked text file its path and what is in it."""
+    """Of every tracked text file its path and what is in it, also within the archives of stored folders."""
+    files = [(path.relative_to(repository).as_posix(), path.read_bytes()) for path in tracked]
     found = []
-    for path in tracked:
+    for name, data in [*files, *read_all()]:
         try:
-            found.append((path.relative_to(repository).as_posix(), path.read_text(encoding="utf-8")))
+            found.append((name, data.decode()))
         except UnicodeDecodeError:
             continue
     assert len(found) > 30

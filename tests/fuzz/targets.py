@@ -42,7 +42,7 @@ from geo_diloco.training.data import chunks
 from geo_diloco.training.data.index import Chunk, CorpusIndex, FileList
 from geo_diloco.training.data.order import CorpusOrder
 from geo_diloco.training.data.sources import CorpusRecord, DataFile, Location, Reader, discover
-from tests.support.stored_runs import FIXTURES
+from tests.fixtures.archives import read_all
 
 SIGNER = Identity(Ed25519PrivateKey.from_private_bytes(bytes(32)))
 PEER, RUN, DIGEST = SIGNER.peer_id, RunId("1" * 40), Digest("2" * 64)
@@ -255,7 +255,7 @@ _FRAMES = [
 ]
 _SPARSE_PARTS = [bytes(9), bytes.fromhex("15 3f403f40 80000040 01020304" + "00" * 16 + "14 e403")]
 _HEADER = Authorization(RUN[:12], PEER, "4" * 48, 1, "5" * 128, CREDENTIAL).to_string().encode()
-_MANIFESTS = [path.read_bytes() for path in sorted(FIXTURES.glob("*/founder/manifest.json"))]
+_MANIFESTS = [data for name, data in sorted(read_all()) if name.split("/")[1:] == ["founder", "manifest.json"]]
 _LAYOUT = layout_from_module(torch.nn.LayerNorm(2), num_fragments=2).to_json().encode()
 _CHUNK = chunks.encode_chunk([CorpusRecord("text", True), CorpusRecord(np.arange(4), False)])
 _TOKEN = "6" * 32

@@ -1,4 +1,4 @@
-"""Working copies of the run folders in tests/fixtures."""
+"""Working copies of the run folders in the archives of tests/fixtures."""
 
 from __future__ import annotations
 
@@ -8,14 +8,16 @@ from pathlib import Path
 from typing import Any
 
 from geo_diloco.runtime.storage.chain import read_entries
+from tests.fixtures.archives import unpack_all
+from tests.support.prepared import prepared
 
-FIXTURES = Path(__file__).parent.parent / "fixtures"
+FIXTURES = prepared("stored", unpack_all)
 NAMES = sorted(path.parent.name for path in FIXTURES.glob("*/invite.txt"))
 ROLES = ("founder", "standby", "learner")
 
 
 def copy_run(name: str, to: Path) -> Path:
-    """Copy a fixture into a folder and make its keys private, which git does not record."""
+    """Copy a fixture into a folder and make its keys private, which an archive does not record."""
     root = shutil.copytree(FIXTURES / name, to / name)
     for key in (*root.rglob("*.key"), *root.rglob("*.pem")):
         key.chmod(0o600)

@@ -13,10 +13,11 @@ from safetensors.torch import load_file, save_file
 
 from geo_diloco.errors import RunDirError
 from geo_diloco.training.checkpoint.store import load_learner
+from tests.support.stored_runs import FIXTURES
 from tests.support.torchrun import run_ranks
 from tests.support.training.checkpointed_script import Trainer
 
-FIXTURE = Path(__file__).parents[2] / "fixtures" / "sharded"
+FIXTURE = FIXTURES / "sharded"
 """Written by `record("fsdp", ...)` on two ranks. Never regenerate it."""
 KINDS = ("fsdp", "ddp", "zero", "bf16")
 

@@ -21,10 +21,11 @@ from geo_diloco.runtime.storage.chain import read_entries
 from geo_diloco.tape.writer import SEGMENTS_KEPT
 from tests.support.protocol.chains import ChainBuilder
 from tests.support.protocol.single import only
+from tests.support.stored_runs import FIXTURES
 from tests.support.tapes import boot, welcome
 
 BUDGET = 70_000
-STORED = Path(__file__).parents[2] / "fixtures" / "leased"
+STORED = FIXTURES / "leased"
 
 
 def train(path: Path, budgets: Sequence[int | None], *, steps: int = 1500, old_boots: int = 0) -> tape.TokenSummary:

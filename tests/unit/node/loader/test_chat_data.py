@@ -29,6 +29,7 @@ from geo_diloco.training.evaluation.heldout import Evaluator, heldout_loss
 from geo_diloco.training.models.pretrained import prepare_model
 from tests.support.chats import WORDS, chat_tokenizer, numbered_chats, save_chat_model, write_chats
 from tests.support.model_folders import tiny_model
+from tests.support.stored_runs import FIXTURES
 
 LENGTH = 128
 shared_tokenizer = cache(chat_tokenizer)
@@ -218,9 +219,9 @@ def test_a_little_text_is_mixed_in_whole_and_padding_does_not_weigh_in_the_loss(
     assert note is None and loss == pytest.approx((density * chats + 127 / 128 * text) / (density + 127 / 128))
 
 
-def test_a_stored_mixture_gives_the_sequences_that_it_gave_when_written(repository):
+def test_a_stored_mixture_gives_the_sequences_that_it_gave_when_written():
     """The folder was written by 0.3.0, from chats and text with BOS tokens. Never regenerate it."""
-    folder = RunDir(repository / "tests/fixtures/indexes/mixture")
+    folder = RunDir(FIXTURES / "indexes/mixture")
     manifest = manifest_from_bytes(folder.manifest.read_bytes())
     data = PeerData(manifest, folder, PeerConfig(data_cache=0), EventLog(), AssetStore(folder.assets).blobs.get)
     with closing(data.open()) as source:

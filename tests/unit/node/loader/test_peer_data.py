@@ -23,6 +23,7 @@ from geo_diloco.runtime.storage.assets import AssetStore
 from geo_diloco.training.data.order import permutation
 from geo_diloco.training.data.sources import Reader
 from tests.support.indexed_run import ROWS, Run, jsonl, rows_in, write
+from tests.support.stored_runs import FIXTURES
 
 
 @pytest.mark.parametrize("serve", [False, True])
@@ -244,8 +245,8 @@ def test_damaged_assets_are_found_and_foreign_files_are_never_published(tmp_path
 
 
 @pytest.mark.parametrize("name", ["served", "local"])
-def test_a_stored_index_gives_the_sequences_that_it_gave_when_written(repository, monkeypatch, name):
-    root = repository / "tests" / "fixtures" / "indexes"
+def test_a_stored_index_gives_the_sequences_that_it_gave_when_written(monkeypatch, name):
+    root = FIXTURES / "indexes"
     monkeypatch.chdir(root)
     folder = RunDir(root / name)
     manifest = manifest_from_bytes(folder.manifest.read_bytes())
