@@ -2,6 +2,7 @@
 
 import ast
 import graphlib
+import re
 from collections import defaultdict
 
 import grimp
@@ -11,6 +12,17 @@ def test_imports_have_no_cycle_even_for_typing_or_inside_functions():
     graph = grimp.build_graph("geo_diloco", cache_dir=None)
     imports = {module: graph.find_modules_directly_imported_by(module) for module in graph.modules}
     assert len(list(graphlib.TopologicalSorter(imports).static_order())) == len(graph.modules) > 100
+
+
+def test_no_test_module_is_imported_by_another_module(repository):
+    """Shared helpers belong in tests/support. A test's child process may import that test's own module."""
+    imports = re.compile(r"(?m)^\s*(?:from|import) (tests\b[\w.]*)(?: import (\([^)]*\)|.*))?")
+    found = []
+    for path in sorted((repository / "tests").rglob("*.py")):
+        for module, names in imports.findall(path.read_text("utf-8")):
+            test_modules = set(re.findall(r"\btest_\w+", f"{module} {names}")) - {path.stem}
+            found += [f"{path.relative_to(repository)} imports {each}" for each in sorted(test_modules)]
+    assert found == []
 
 
 def test_no_class_name_is_defined_twice(sources):

@@ -18,6 +18,7 @@ from geo_diloco.node.addresses.settings import read_ports
 from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.runtime.net.client import poll_status
 from tests.support.forks import PYTHON
+from tests.support.full_disk import fill
 from tests.support.tiny_language import TINY_MODEL
 from tests.support.waiting import wait_until
 
@@ -41,11 +42,6 @@ runpy.run_module("geo_diloco", run_name="__main__")
 def disk_lines(child: Child, since: int) -> list[str]:
     lines = child.output()[since:].decode().splitlines()
     return [line for line in lines if any(word in line for word in ("disk full", "space", "answers 507"))]
-
-
-def fill(path: Path) -> None:
-    with path.open("wb", buffering=0) as file, pytest.raises(OSError, match="No space"):
-        file.writelines(iter(lambda: bytes(1 << 20), b""))
 
 
 def test_a_full_disk_is_reported_once_by_its_owner(tmp_path: Path) -> None:

@@ -12,9 +12,9 @@ import psutil
 import pytest
 
 from geo_diloco.runtime.storage.chain import read_entries
-from tests.integration.test_full_disk import fill
 from tests.support import impatient_member
 from tests.support.forks import FORK_CHILDREN, PYTHON, REPOSITORY, start_of
+from tests.support.full_disk import fill
 from tests.support.ports import free_port
 from tests.support.sites import OwnedRun
 from tests.support.torchrun import AGENT

@@ -6,9 +6,9 @@ import pytest
 
 from geo_diloco.runtime.storage.archive import SnapshotArchive
 from geo_diloco.runtime.storage.chain import read_entries
-from tests.integration.groups.test_group_life import FIRST, base_of, with_machines
 from tests.journeys import checks
 from tests.journeys.group import FinetuneRun
+from tests.support.small_group import FIRST, base_of, with_machines
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 

@@ -6,37 +6,25 @@ import re
 import signal
 import sys
 from contextlib import ExitStack
-from dataclasses import replace
 
 import psutil
 import pytest
 
 from benchmarks.support.namespaces import Namespaces
 from geo_diloco.runtime.wire.group import GroupInvite
-from tests.journeys import checks, command, models
-from tests.journeys.choices import Fleet, Journey
+from tests.journeys import checks, command
+from tests.journeys.choices import Journey
 from tests.journeys.group import FinetuneRun
 from tests.journeys.run import Run, _code_of
 from tests.support.net.tinyproxy import require_network_tools
 from tests.support.ports import free_port
 from tests.support.releases import RELEASE_060
+from tests.support.small_group import FIRST, base_of, with_machines
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
-FIRST = Journey.named("calm-llama_bf16-default-lora-messages-finetune-syncer_folder-3")
 SECOND = Journey.named("calm-gpt2_fp32-default-lora-messages-finetune-syncer_folder-3")
 IDLE_BYTES_MAX = 150e6
-
-
-def with_machines(count):
-    return Journey(**vars(FIRST) | {"fleet": Fleet(str(count), count, epochs=2)})
-
-
-def base_of(journey):
-    """One layer is enough, since the journeys judge what a group's model learns."""
-    model = journey.model
-    config = model.config | {"num_hidden_layers": 1}
-    return models.model_folder(replace(model, name=f"{model.name}_shallow", config=config))
 
 
 def test_members_behind_routers_join_once_and_serve_three_runs(tmp_path):

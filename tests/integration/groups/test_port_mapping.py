@@ -7,10 +7,10 @@ import pytest
 
 from benchmarks.support.namespaces import Namespaces
 from geo_diloco.runtime.net import port_mapping
-from tests.integration.groups.test_group_life import FIRST, base_of, with_machines
 from tests.journeys import checks
 from tests.journeys.group import FinetuneRun
 from tests.support.net.tinyproxy import require_network_tools
+from tests.support.small_group import FIRST, base_of, with_machines
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 

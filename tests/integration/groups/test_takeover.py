@@ -8,10 +8,10 @@ import pytest
 
 from geo_diloco.node.folder.rundir import is_held
 from geo_diloco.runtime.storage.chain import read_log, winning_chain
-from tests.integration.groups.test_group_life import FIRST, base_of, with_machines
 from tests.journeys import checks
 from tests.journeys.group import FinetuneRun
 from tests.support.ports import free_port
+from tests.support.small_group import FIRST, base_of, with_machines
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 

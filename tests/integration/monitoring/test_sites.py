@@ -12,12 +12,12 @@ from geo_diloco.monitoring.health import assess
 from geo_diloco.monitoring.tensorboard import TensorBoardLog
 from geo_diloco.node.control.channel import send_request
 from geo_diloco.runtime.wire.status import RunStatus
-from tests.integration.groups.test_group_life import FIRST, base_of, with_machines
 from tests.journeys import checks
 from tests.journeys.group import FinetuneRun
 from tests.support.browser import check_layout, expect, needs_chromium, open_page
 from tests.support.ports import free_port
 from tests.support.scraping import fetch, role, samples
+from tests.support.small_group import FIRST, base_of, with_machines
 from tests.support.tensorboard_logs import read
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow, needs_chromium]

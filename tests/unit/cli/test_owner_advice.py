@@ -25,8 +25,8 @@ from geo_diloco.tools.admin.runs import local_runs, remove_run
 from geo_diloco.tools.admin.stopped import is_only_server_stopped
 from geo_diloco.tools.planning import plan
 from tests.support.node.finished_folder import MANIFEST, folder
+from tests.support.small_model import FACTORY
 from tests.support.stored_runs import copy_run
-from tests.unit.node.folder.test_run_folders import FACTORY
 
 
 @pytest.fixture(autouse=True)

@@ -15,7 +15,7 @@ from geo_diloco.tuning.fitting import job_of
 from geo_diloco.tuning.links import FleetLinks
 from geo_diloco.tuning.schedule import best_schedule
 from geo_diloco.tuning.sharing import manifest_plan
-from tests.unit.tuning.test_budget import Fleet
+from tests.support.tuned_fleet import Fleet
 
 RATE = 0.002
 PARAMETERS = 10**7

@@ -12,7 +12,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from torch import nn
 
 from geo_diloco.config import PeerConfig, manifest_from_bytes
 from geo_diloco.errors import ConfigError, InviteError, ManifestError, ModelError, RunDirError, UserError
@@ -23,15 +22,8 @@ from geo_diloco.node.api.thread import NodeThread
 from geo_diloco.node.folder.rundir import IdentityLock, RunDir, disk_failure, hold, hold_slot
 from geo_diloco.node.startup.found import discard_if_never_founded, prepare_founder
 from geo_diloco.runtime.wire.invite import Invite
-from geo_diloco.training.models.builder import model_factory
+from tests.support.small_model import FACTORY
 
-
-@model_factory
-def build_small(*, width: int = 2) -> nn.Module:
-    return nn.Linear(width, 2)
-
-
-FACTORY = f"{__name__}:build_small"
 MANIFEST = RunManifest(model=ModelSpec(factory=FACTORY), sync=SyncSpec(num_fragments=1))
 PEER = PeerId("12" * 32)
 FOUNDED = replace(MANIFEST, founder=PeerId("ab" * 32), nonce="cd" * 16)

@@ -16,39 +16,22 @@ from geo_diloco.node.loader.ahead import Position, ReadAhead
 from geo_diloco.training.data import tokenizer_pool
 from geo_diloco.training.data.cache import TokenCache
 from geo_diloco.training.data.chunks import encode_chunk
-from geo_diloco.training.data.index import Chunk, CorpusIndex
 from geo_diloco.training.data.mixture import Mixture
 from geo_diloco.training.data.sources import CorpusRecord
 from geo_diloco.training.data.streaming import CURSOR_STRIDE, ChunkSource
 from geo_diloco.training.data.tokenizer import Encoder
 from tests.support.chats import chat_tokenizer
+from tests.support.node.chunks import ROWS, chunks, listed
 from tests.support.waiting import wait_until
 
-ROWS = 4
 CHUNK_BYTES = ROWS * 8 * 4
 START = Position(0, 0, 0)
-
-
-def chunks(on_read=lambda number: None, *, count=400, shuffled=False, concurrent=True):
-    """Return four shares, in which each sequence names its chunk and row."""
-
-    def read(number):
-        on_read(number)
-        return encode_chunk(CorpusRecord(f"{count % 10}{number:04}:{row}", True) for row in range(ROWS))
-
-    ranges = {"train": Chunk(0, count), "heldout": Chunk(0, 0), "chunks": []}
-    index = CorpusIndex(block_bytes=1, num_chunks=count, num_shares=4, random_access=shuffled, **ranges)
-    return ChunkSource(DataSpec(sequence_length=8, leased_shares=4), index, read, Encoder(), concurrent=concurrent)
 
 
 def mixture(on_read=lambda number: None):
     spec = DataSpec(mix=(SourceSpec(source="a", weight=3.0), SourceSpec(source="b", weight=2.0)))
     sources = [chunks(on_read, count=count, shuffled=True) for count in (20, 7)]
     return Mixture(spec, sources, [20 * ROWS, 7 * ROWS])
-
-
-def listed(source, shares):
-    return [(row.tolist(), cursor) for share in shares for row, cursor in source.sequences(*share)]
 
 
 def settle(buffer):

@@ -22,10 +22,10 @@ from geo_diloco.protocol.events import Disconnected, Event, Received, Saved
 from geo_diloco.protocol.messages import ShareCursor, ShareGrant
 from geo_diloco.protocol.shares.table import END
 from geo_diloco.runtime.driver import Driver
+from tests.support.node.chunks import chunks, listed
 from tests.support.protocol.chains import FOUNDER, FOUNDER_BOOT, ChainBuilder
 from tests.support.protocol.single import begun
 from tests.support.waiting import wait_until
-from tests.unit.node.loader.test_ahead import chunks, listed
 
 
 class Loader:

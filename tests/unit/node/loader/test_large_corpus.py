@@ -24,7 +24,7 @@ from geo_diloco.runtime.storage.assets import AssetStore
 from geo_diloco.training.data.chunks import DECODED_BYTES_MAX, decompress, encode_chunk, plain_frame
 from geo_diloco.training.data.index import CHUNK_BYTES, SCANNED_BYTES_MAX, Chunk, ChunkReader, FileList
 from geo_diloco.training.data.sources import Location, Reader, discover
-from tests.unit.node.loader.test_peer_data import ROWS, Run, jsonl, write
+from tests.support.indexed_run import ROWS, Run, jsonl, write
 
 IDS = np.random.default_rng(0).integers(0, 256, 50_001).astype("<u2")
 
