@@ -119,7 +119,7 @@ def test_a_plan_names_the_syncers_link_if_all_learners_are_equally_slow():
 
 
 @pytest.mark.parametrize(("count", "batch_size", "gain"), [(2, 4, 1.32), (4, 2, 1.74), (8, 1, 2.3)])
-def test_equal_learners_split_the_step_before_the_first_merge(count, batch_size, gain):
+def test_equal_learners_split_the_step_before_the_first_merge(count, batch_size, gain, monkeypatch):
     run = PlannedRun([LEARNER] * count)
     run.go(4)
     assert not run.entries(Commit)
@@ -130,6 +130,12 @@ def test_equal_learners_split_the_step_before_the_first_merge(count, batch_size,
         assert (core.rules.sync.merge, core.rules.inner.warmup_steps) == ("mean", 20)
     shown = status_text(run.status().model_dump())
     assert f"sequences (the plan wants {batch_size}, but" in shown, "simulated learners keep the size of their steps"
+
+    monkeypatch.setattr("geo_diloco.sim.protocol.training.tokens_in_step", lambda step: STEP_TOKENS * batch_size // 8)
+    run.go(3)
+    shown = status_text(run.status().model_dump())
+    assert f"plan: steps of {batch_size} of 8 sequences" in shown
+    assert "the plan wants" not in shown
 
 
 @pytest.mark.parametrize(("step_tokens", "is_saturated"), [(STEP_TOKENS // 2, False), (STEP_TOKENS, True)])
