@@ -173,6 +173,11 @@ class MachineSettings(_Model):
         commands=("start",),
         scope="both",
     )
+    follow_links: bool = _data(
+        False,
+        "Also lend what the links in --data-dir lead to, as a Hugging Face cache needs. [default: refuse links out]",
+        scope="both",
+    )
     data_cache: int = _data(
         2_000_000_000, "Disk for tokenised data, or 0. [default: 2GB]", scope="learner", unit="size", metavar="SIZE"
     )

@@ -17,10 +17,11 @@ from collections.abc import Callable, Iterator, Mapping
 from importlib import resources
 from pathlib import Path
 from string import Template
-from typing import Any, Literal
+from typing import Annotated, Any, Literal
 
-from pydantic import BaseModel, ConfigDict, Field, ValidationError, create_model
+from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationError, create_model
 
+from geo_diloco.common.confinement import check_name, why_not_on_windows
 from geo_diloco.config.validation import FILE_BYTES_MAX, named, parse_toml, read_toml, sentence, shown
 from geo_diloco.errors import ManifestError
 from geo_diloco.manifest import (
@@ -62,8 +63,8 @@ _COUNT_MAX = 1 << 62
 _SEED = {"ge": 0, "le": (1 << 63) - 1}
 _SHARE = {"ge": 0.0, "le": 1.0}
 _NOT_EMPTY = {"min_length": 1, "max_length": 4096}
+_ASSET_NAME = r"^[a-z]{1,20}(/[A-Za-z0-9_][A-Za-z0-9_.-]{0,99}){1,2}$"
 _STORES_ANY_NAME = sys.platform not in ("win32", "darwin")
-_WINDOWS_DEVICE = re.compile(r"(con|prn|aux|nul|com\d|lpt\d)(\..*)?", re.IGNORECASE)
 LABELS_MAX = 4096
 DESCRIPTIONS_MAX = 1024
 _TEMPLATES = ("system", "prompt", "answer", "text")
@@ -318,7 +319,7 @@ def manifest_from_bytes(canonical: bytes, *, is_new: bool = False) -> RunManifes
 class _Asset(BaseModel):
     model_config = _STRICT
 
-    name: str = Field(pattern=r"^[a-z]{1,20}(/[A-Za-z0-9_][A-Za-z0-9_.-]{0,99}){1,2}$")  # never leaves its folder
+    name: Annotated[str, Field(pattern=_ASSET_NAME), AfterValidator(check_name)]
     digest: str = Field(pattern=r"^[0-9a-f]{64}$")
     size: int = Field(ge=0, le=1 << 40)
 
@@ -342,13 +343,10 @@ def _check_portable(assets: tuple[Asset, ...], source: str) -> None:
         for depth, part in enumerate(parts, start=1):
             path = "/".join(parts[:depth])
             first = spellings.setdefault(path.lower(), path)
-            if _WINDOWS_DEVICE.fullmatch(part):
-                problem = "has the name of a device on Windows"
-            elif part.endswith("."):
-                problem = "ends in a dot, which Windows drops"
-            elif first != path:
+            problem = why_not_on_windows(part)
+            if problem is None and first != path:
                 problem = f"differs from assets/{first} only in case, which Windows and macOS ignore"
-            else:
+            if problem is None:
                 continue
             raise ManifestError(
                 f"{source}: assets/{path} {problem}", remedy="the run's owner must rename it and start a new run"

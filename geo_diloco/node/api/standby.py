@@ -30,6 +30,7 @@ from geo_diloco.node.resources.estimates import check_resources, estimate
 from geo_diloco.node.resources.preflight import checked_layout
 from geo_diloco.node.roles.listening import ListeningLauncher
 from geo_diloco.node.startup.assets import check_download
+from geo_diloco.node.startup.consent import lent_folder
 from geo_diloco.node.startup.copies import find_copies
 from geo_diloco.node.startup.corpus import serve_from_copy, served_blobs
 from geo_diloco.node.startup.found import FounderInfo, restore_state
@@ -143,7 +144,8 @@ async def _join(
 def _serve_copies(join: JoinContext, assets: AssetStore, config: PeerConfig) -> list[BlobRef]:
     """Serve the sources of which `--data-dir` has a copy. Return the chunks to store of the others."""
     refs = served_blobs(join.manifest, assets.root, mirror=config.mirror)
-    copies = find_copies(join.manifest, join.run_dir, config.data_dir, join.log) if refs else {}
+    lent = lent_folder(config, join.run_dir)
+    copies = find_copies(join.manifest, join.run_dir, lent, join.log) if refs else {}
     served = [part for part, root in copies.items() if serve_from_copy(join.manifest, assets, part, root, join.log)]
     return [ref for ref in refs if not assets.blobs.has(ref)] if served else refs
 

@@ -18,12 +18,13 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from functools import partial
+from functools import cached_property, partial
 
 from geo_diloco.common.machine_settings import NO_HOST
 from geo_diloco.errors import DataError
 from geo_diloco.manifest import Seq
 from geo_diloco.node.context import NodeContext
+from geo_diloco.node.corpus_index import source_names
 from geo_diloco.node.folder.evaluators import newest_evaluators, record_evaluators
 from geo_diloco.node.folder.finished import LATE_FILE, late_losses, save_late_losses
 from geo_diloco.node.handlers.answers import AnswerKeeper
@@ -39,7 +40,6 @@ from geo_diloco.runtime.driver import Driver, Interpreter
 from geo_diloco.runtime.wire.status import SourceLoss
 from geo_diloco.system import command_line
 from geo_diloco.training.chat.batch import Batch
-from geo_diloco.training.data.local import source_name
 from geo_diloco.training.devices import accelerator_type
 from geo_diloco.training.evaluation.cost import SLOW_S, is_large, is_slow_on_cpu
 
@@ -394,11 +394,16 @@ class EvaluationHandler:
         if named := [f"{name} {value:.4g}" for name, value in self._status_results.metrics.items()]:
             self._ctx.log.note("evaluation", f"held-out {', '.join(named)}")
 
+    @cached_property
+    def _source_names(self) -> list[str]:
+        return source_names(self._ctx.manifest, self._ctx.run_dir.assets)
+
     def _report_sources(self, losses: Sequence[float | None]) -> None:
         spec = self._ctx.manifest.data
+        names = self._source_names if spec.mix else []
         self._status_results.by_source = [
-            SourceLoss(name=source_name(each.source), weight=weight, loss=loss)
-            for each, weight, loss in zip(spec.mix, spec.weights() if spec.mix else (), losses, strict=False)
+            SourceLoss(name=name, weight=weight, loss=loss)
+            for name, weight, loss in zip(names, spec.weights(), losses, strict=False)
         ]
         if measured := [
             f"{each.name} {each.loss:.4f}" for each in self._status_results.by_source if each.loss is not None

@@ -7,18 +7,19 @@ import threading
 from collections.abc import Callable
 from contextlib import ExitStack, closing, suppress
 from pathlib import Path
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 import torch
 
+from geo_diloco.common.confinement import LentFolder
 from geo_diloco.common.observability import EventLog, printable, size_text
 from geo_diloco.config import PeerConfig
 from geo_diloco.errors import BlobError, ConsentError, DataError
 from geo_diloco.manifest import RunManifest
-from geo_diloco.node.corpus_index import read_files, read_index, read_origins
+from geo_diloco.node.corpus_index import read_files, read_index, read_origins, source_names
 from geo_diloco.node.folder.corpus_summary import has_summary, read_summary
 from geo_diloco.node.folder.rundir import RunDir
-from geo_diloco.node.startup.consent import is_member, is_trusted
+from geo_diloco.node.startup.consent import is_member, is_trusted, lent_folder
 from geo_diloco.node.startup.copies import find_copies, has_sizes
 from geo_diloco.node.startup.corpus import chunk_ref, find_files, own_sources
 from geo_diloco.protocol.messages import BlobRef
@@ -27,7 +28,7 @@ from geo_diloco.training.data.cache import TokenCache
 from geo_diloco.training.data.chunks import content_digest, decompress
 from geo_diloco.training.data.corpus import run_encoder
 from geo_diloco.training.data.index import CorpusIndex, FileList, open_reader
-from geo_diloco.training.data.local import chunk_function, files_digest, open_files, source_name, split_pattern
+from geo_diloco.training.data.local import chunk_function, files_digest, open_files, split_pattern
 from geo_diloco.training.data.mixture import Mixture, heldout_sequences
 from geo_diloco.training.data.sources import Location, SourceUnavailable, is_remote
 from geo_diloco.training.data.sources.stores.retries import Retries
@@ -35,7 +36,7 @@ from geo_diloco.training.data.stdlib import StdlibSource
 from geo_diloco.training.data.streaming import ChunkSource, DataSource
 from geo_diloco.training.data.survey import survey
 from geo_diloco.training.data.tokenizer import Encoder
-from geo_diloco.training.data.tokens import TokenStream, evaluation_batches, share_tokens, whole_share
+from geo_diloco.training.data.tokens import Tokens, TokenStream, evaluation_batches, share_tokens, whole_share
 from geo_diloco.training.models.hub import is_hub_name
 
 RETRY_S = 10.0
@@ -81,7 +82,9 @@ class PeerData:
         A source for `training` caches its tokens and waits for a server that is down.
         """
         self._check_own_data()
-        spec, own = self._spec, own_sources(self._spec, self._own_dir)
+        spec = self._spec
+        lent = self._own_dir
+        own = own_sources(spec, self._names if lent and spec.mix else [], lent)
         cache = TokenCache(self._folder.cache / "tokens", self._config.data_cache) if training else None
         if spec.source == "stdlib" and not (spec.mix or own[0]):
             return StdlibSource(spec, self._encoder())
@@ -100,24 +103,28 @@ class PeerData:
             stack.pop_all()
         return opened
 
+    @functools.cached_property
+    def _names(self) -> list[str]:
+        return source_names(self._manifest, self._folder.assets)
+
     @property
-    def _own_dir(self) -> Path | None:
+    def _own_dir(self) -> LentFolder | None:
         """The data that replaces the run's. A member lends its own files only to a run that has no others."""
         lends_only_copies = is_member(self._folder) and self._spec.own is None
-        return None if lends_only_copies else self._config.data_dir
+        return None if lends_only_copies else lent_folder(self._config, self._folder)
 
     @functools.cached_property
     def _lent_copies(self) -> dict[int, Path]:
-        data_dir = self._config.data_dir
-        if data_dir is None or self._own_dir is not None:
+        lent = lent_folder(self._config, self._folder)
+        if lent is None or self._own_dir is not None:
             return {}
-        copies = find_copies(self._manifest, self._folder, data_dir, self._log)
+        copies = find_copies(self._manifest, self._folder, lent, self._log)
         for part, spec in enumerate(self._spec.parts()):
-            name = printable(source_name(spec.source))
+            name = printable(self._names[part])
             if part in copies:  # a member shows only warnings
                 self._log.note("data", f"reading {name} from this machine's copy in {copies[part]}", level="warning")
             elif spec.serve or is_remote(spec.source):
-                text = f"--data-dir {data_dir} has no verified copy of {name}, so that is downloaded as it is needed"
+                text = f"--data-dir {lent.path} has no verified copy of {name}, so that is downloaded as it is needed"
                 self._log.note("data", text, level="warning")
         return copies
 
@@ -133,7 +140,7 @@ class PeerData:
         if index is None and not own:
             self._require_trust("data.source", spec.source)
         if own or index is None:
-            return self._open_own(context, own or spec.source, index)
+            return self._open_own(context, own or spec.source, index, self._own_dir if own else None)
         if context.part in self._lent_copies:
             return self._open_copy(context, index, str(self._lent_copies[context.part]))
         if spec.serve:
@@ -164,7 +171,7 @@ class PeerData:
         self._check_own_data()
         self._log.note("data", f"tokenising share {share}")
         if self._index is None:
-            tokens = share_tokens(self._spec, share, data_dir=self._own_dir, encoder=self._encoder())
+            tokens = self._share_tokens(share)
         else:
             with closing(self.open()) as source:
                 tokens = whole_share(source, share)
@@ -180,8 +187,15 @@ class PeerData:
                 tokens = source.heldout()
         else:
             self.check()
-            tokens = share_tokens(spec, "heldout", data_dir=self._own_dir, encoder=self._encoder())
+            tokens = self._share_tokens("heldout")
         return [as_batch(rows, spec) for rows in evaluation_batches(tokens, spec, count)]
+
+    def _share_tokens(self, share: int | Literal["heldout"]) -> Tokens:
+        lent = self._own_dir
+        encoder = self._encoder()
+        if lent is None:
+            return share_tokens(self._spec, share, encoder=encoder)
+        return share_tokens(self._spec, share, data_dir=lent.path, follows_links=lent.follows_links, encoder=encoder)
 
     def _heldout_by_source(self, mixture: Mixture, count: int) -> list[Batch]:
         spec, parts = self._spec, [source.heldout() for source in mixture.sources]
@@ -234,10 +248,12 @@ class PeerData:
         except BlobError as error:
             raise DataError(f"a chunk of the run's corpus can't be read: {error}; start this peer again") from error
 
-    def _open_own(self, context: _PartContext, source: str, index: CorpusIndex | None) -> ChunkSource:
+    def _open_own(
+        self, context: _PartContext, source: str, index: CorpusIndex | None, lent: LentFolder | None
+    ) -> ChunkSource:
         """Open data that the user chose. A copy of the run's corpus is split exactly like the original."""
         (part, encoder, cache), spec = context, self._spec
-        files = find_files(source, self._manifest, self._folder, self._log, part)
+        files = find_files(source, self._manifest, self._folder, self._log, part, lent)
         if index is not None and files.sizes == read_files(self._folder.assets, part).sizes:
             return self._open_copy(context, index, files.root)
         if files.is_chat and spec.chat is None:
@@ -337,7 +353,7 @@ def _no_lent_copy(files: FileList) -> ConsentError:
     wanted = f"{len(sizes):,} file(s) of {size_text(sum(sizes.values()))}, such as {example!r}"
     return ConsentError(
         f"the run does not serve its corpus, and this member's --data-dir has no identical copy of its {wanted}",
-        remedy="copy them from the owner, and join with --data-dir FOLDER",
+        remedy="copy them from the owner, and join with --data-dir FOLDER, and with --follow-links if they are links",
     )
 
 

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 from contextlib import suppress
 
-from geo_diloco.config import default_root
+from geo_diloco.common.confinement import LentFolder
+from geo_diloco.config import PeerConfig, default_root
 from geo_diloco.manifest import RunId
 from geo_diloco.node.folder.finished import folders_of
 from geo_diloco.node.folder.rundir import RunDir
@@ -40,6 +41,13 @@ def record_member(folder: RunDir) -> None:
 
 def is_member(folder: RunDir) -> bool:
     return (folder.root / _MEMBER_FILE).exists()
+
+
+def lent_folder(config: PeerConfig, folder: RunDir) -> LentFolder | None:
+    """Return what `--data-dir` lends. A founder follows links, since its user has written the manifest."""
+    if config.data_dir is None:
+        return None
+    return LentFolder(config.data_dir, follows_links=config.follow_links or folder.key.exists())
 
 
 def is_trusted(run: RunId, folder: RunDir) -> bool:

@@ -3,45 +3,59 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Iterator
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 
+from geo_diloco.common.confinement import LentFolder, parts_below
 from geo_diloco.common.observability import EventLog, size_text
+from geo_diloco.errors import ConsentError
 from geo_diloco.manifest import RunManifest
-from geo_diloco.node.corpus_index import read_files
+from geo_diloco.node.corpus_index import read_files, source_names
 from geo_diloco.node.folder.corpus_summary import read_summary
 from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.runtime.storage.disk import atomic_write
 from geo_diloco.training.data.chunks import content_digest
 from geo_diloco.training.data.index import FileList
-from geo_diloco.training.data.local import files_digest, source_name
+from geo_diloco.training.data.local import files_digest
 
 
-def find_copies(manifest: RunManifest, folder: RunDir, data_dir: Path | None, log: EventLog) -> dict[int, Path]:
-    """Return the root of each source that `data_dir` holds. A source without a digest of its files has no copies."""
-    if data_dir is None:
+def find_copies(manifest: RunManifest, folder: RunDir, lent: LentFolder | None, log: EventLog) -> dict[int, Path]:
+    """Return the root of each source that `lent` holds. A source without a digest of its files has no copies."""
+    if lent is None:
         return {}
+    lent = replace(lent, path=lent.path.absolute())
     copies: dict[int, Path] = {}
     digests = read_summary(folder.assets).file_digests
-    for part, (spec, digest) in enumerate(zip(manifest.data.parts(), digests, strict=False)):
+    for part, (name, digest) in enumerate(zip(source_names(manifest, folder.assets), digests, strict=False)):
         if not digest:
             continue
         files = read_files(folder.assets, part)
-        for root in _roots_within(data_dir, files, source_name(spec.source)):
+        for root in _roots_within(lent, files, name, log):
             if _is_copy(files, root, digest, folder.root / f"corpus-copy-{part}", log):
                 copies[part] = root
                 break
     return copies
 
 
-def _roots_within(data_dir: Path, files: FileList, name: str) -> list[Path]:
-    """The run's owner chooses `name` and the files' names, and neither may lead out of `data_dir`."""
-    lent = Path(os.path.abspath(data_dir))
-
-    def is_lent(path: Path) -> bool:
-        return ".." not in path.parts and path.is_relative_to(lent)
-
-    return [root for root in (lent, lent / name, lent.parent) if all(is_lent(root / file) for file, _ in files.sizes)]
+def _roots_within(lent: LentFolder, files: FileList, source: str, log: EventLog) -> Iterator[Path]:
+    """Yield the folders below which all files would be lent ones: `lent`, its entry `source`, and its parent."""
+    names = list(dict(files.sizes))
+    roots = {lent.path: names}
+    if parts_below(source):
+        roots[lent.path / source] = [f"{source}/{name}" for name in names]
+    prefix = f"{lent.path.name}/"
+    if names == [lent.path.name]:  # the user has named that very file
+        roots[lent.path.parent] = []
+    elif all(name.startswith(prefix) for name in names):
+        roots[lent.path.parent] = [name.removeprefix(prefix) for name in names]
+    for root, lent_names in roots.items():
+        try:
+            if all(map(lent.join, lent_names)):
+                yield root
+        except ConsentError as error:
+            log.note("data", f"a copy is not used, because {error}", level="warning")
 
 
 def has_sizes(files: FileList, root: Path) -> bool:

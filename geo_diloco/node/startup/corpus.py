@@ -11,6 +11,7 @@ from pathlib import Path
 
 from torch import nn
 
+from geo_diloco.common.confinement import LentFolder
 from geo_diloco.common.observability import EventLog, printable, size_text
 from geo_diloco.errors import DataError, ModelError
 from geo_diloco.manifest import SCRIPT_SHARES, DataSpec, Digest, RunManifest
@@ -92,21 +93,26 @@ def serve_from_copy(manifest: RunManifest, store: AssetStore, part: int, root: P
     return True
 
 
-def own_sources(spec: DataSpec, data_dir: Path | None) -> list[str | None]:
-    """Return each source's replacement from `--data-dir`, or None. In a mixture, sources are matched by name."""
-    if data_dir is None or not spec.mix:
-        return [None if data_dir is None else source_in(data_dir, part.source) for part in spec.parts()]
+def own_sources(spec: DataSpec, names: list[str], lent: LentFolder | None) -> list[str | None]:
+    """Return each source's replacement from `--data-dir`, or None. In a mixture, sources are matched by `names`."""
+    if lent is None or not spec.mix:
+        return [None if lent is None else source_in(lent, part.source) for part in spec.parts()]
     found: list[str | None] = []
-    for part in spec.parts():
-        path = data_dir / source_name(part.source)
-        found.append(source_in(path, part.source) if os.path.exists(path) else None)
+    for part, name in zip(spec.parts(), names, strict=True):
+        path = lent.join(name)
+        found.append(source_in(lent, part.source, name) if path and os.path.exists(path) else None)
     if not any(found):
-        names = ", ".join(repr(source_name(part.source)) for part in spec.parts())
         raise DataError(
-            f"--data-dir {data_dir} holds none of the run's data sources ({names}); give a folder that holds at least "
-            "one of them under its name"
+            f"--data-dir {lent.path} holds none of the run's data sources ({', '.join(map(repr, names))}); give a "
+            "folder that holds at least one of them under its name"
         )
     return found
+
+
+def _founders_sources(spec: DataSpec, data_dir: Path | None) -> list[str | None]:
+    """The founder's user has written the manifest, so links are followed."""
+    names = [source_name(part.source) for part in spec.parts()]
+    return own_sources(spec, names, None if data_dir is None else LentFolder(data_dir, follows_links=True))
 
 
 def prepare_corpus(
@@ -128,7 +134,7 @@ def prepare_corpus(
         shares = shares if spec.own == "files" else SCRIPT_SHARES if manifest.script else 0
     elif spec.source != "stdlib" or spec.mix:
         is_local = [not is_remote(part.source) for part in spec.parts()]
-        own = own_sources(spec, data_dir if any(is_local) else None)
+        own = _founders_sources(spec, data_dir if any(is_local) else None)
         sources = [
             (local and mine) or part.source for part, local, mine in zip(spec.parts(), is_local, own, strict=True)
         ]
@@ -294,7 +300,9 @@ def _build_index(
     return indexer
 
 
-def find_files(source: str, manifest: RunManifest, folder: RunDir, log: EventLog, part: int = 0) -> FileList:
+def find_files(
+    source: str, manifest: RunManifest, folder: RunDir, log: EventLog, part: int, lent: LentFolder | None
+) -> FileList:
     """List the user's files that replace one of the run's sources, and log those that are skipped.
 
     While their names and sizes stay the same, they are read as at the first time, whatever a later release would guess.
@@ -303,8 +311,9 @@ def find_files(source: str, manifest: RunManifest, folder: RunDir, log: EventLog
     # `start` removes this key, so a manifest that still has it names a path that nothing vouches for.
     manifest = replace(manifest, data=replace(manifest.data, test_source=None))
     if not has_descriptions(manifest):
-        return list_files(source, manifest.data.parts()[part], manifest, note, released=_released_rules(manifest))
-    files = list_files(source, described_source(manifest, folder.assets, part), manifest, note)
+        released = _released_rules(manifest)
+        return list_files(source, manifest.data.parts()[part], manifest, note, released=released, lent=lent)
+    files = list_files(source, described_source(manifest, folder.assets, part), manifest, note, lent=lent)
     if manifest.data.tokenizer == "bytes" and not files.is_tokenised and _has_token_files(manifest, folder, part):
         problem = "the run trains on token files and has no tokenizer, so this text is read as bytes"
         log.note("data", f"{source}: {problem}; give token files like the run's", level="warning")
@@ -369,7 +378,7 @@ def check_served_corpus(
 
 def _serve_moved(manifest: RunManifest, store: AssetStore, part: int, data_dir: Path | None, log: EventLog) -> bool:
     with suppress(DataError):
-        if source := own_sources(manifest.data, data_dir)[part]:
+        if source := _founders_sources(manifest.data, data_dir)[part]:
             return serve_from_copy(manifest, store, part, Path(Location(source).root), log)
     return False
 

@@ -11,6 +11,7 @@ from pathlib import Path
 
 from torch import nn
 
+from geo_diloco.common.confinement import LentFolder
 from geo_diloco.errors import DataError, ModelError
 from geo_diloco.manifest import CHAT_REVISION, ChatSpec, DataSpec, RunManifest
 from geo_diloco.training.chat.encoder import ChatEncoder
@@ -35,10 +36,11 @@ def list_files(
     *,
     released: Released | None = None,
     advice: DataAdvice | None = None,
+    lent: LentFolder | None = None,
 ) -> FileList:
     """List the files of a source that the user chose, and report what is left out or inferred."""
     vocabulary = vocabulary_of(manifest.model)
-    corpus = discover(Location(source), part, vocabulary=vocabulary, released=released, advice=advice)
+    corpus = discover(Location(source, lent=lent), part, vocabulary=vocabulary, released=released, advice=advice)
     for line in corpus.notes:
         note(line)
     files = FileList.of(corpus)

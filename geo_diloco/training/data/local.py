@@ -6,14 +6,18 @@ import glob
 import itertools
 import os
 from collections.abc import Callable
-from pathlib import Path
+from contextlib import suppress
+from pathlib import Path, PurePath
 
 from blake3 import blake3
 
+from geo_diloco.common.confinement import LentFolder
 from geo_diloco.errors import DataError
 from geo_diloco.manifest import DataSpec
 from geo_diloco.training.data.cache import TokenCache
 from geo_diloco.training.data.index import HELDOUT, ChunkReader, CorpusIndex, FileList, IndexBuilder, too_small
+from geo_diloco.training.data.sources import Location
+from geo_diloco.training.data.sources.files import Notes
 from geo_diloco.training.data.streaming import ChunkSource
 from geo_diloco.training.data.tokenizer import Encoder
 
@@ -30,24 +34,34 @@ def split_pattern(source: str) -> tuple[Path, Path]:
     return Path(*fixed), Path(*parts[len(fixed) :])
 
 
-def source_in(data_dir: Path, source: str) -> str:
-    """Return the source that `--data-dir` selects.
+def source_in(lent: LentFolder, source: str, name: str = "") -> str:
+    """Return the source that `--data-dir` selects, or its entry `name`.
 
-    This is the manifest's glob or file name inside `data_dir` if that matches a file, and otherwise all of `data_dir`.
+    This is the manifest's glob or file name inside that folder if it matches a file, and otherwise the whole folder.
     """
-    if not data_dir.exists():
-        raise DataError(f"--data-dir {data_dir}: no such folder or file")
+    if not lent.path.exists():
+        raise DataError(f"--data-dir {lent.path}: no such folder or file")
+    folder = lent.join(name) or str(lent.path)
     fixed, pattern = split_pattern(source)
     if not pattern.parts:
-        return str(data_dir / fixed.name if (data_dir / fixed.name).is_file() else data_dir)
-    within = os.path.join(glob.escape(str(data_dir)), pattern)
-    return within if ".." not in pattern.parts and any(glob.iglob(within, recursive=True)) else str(data_dir)
+        file = lent.join(f"{name}/{fixed.name}" if name else fixed.name)
+        return file if file and os.path.isfile(file) else folder
+    within = os.path.join(glob.escape(folder), pattern)
+    with suppress(OSError):
+        if ".." not in pattern.parts and Location(within, lent=lent).store.list(Notes()):
+            return within
+    return folder
 
 
-def source_name(source: str) -> str:
-    """Return the last part of a path or URL before any wildcard."""
-    if os.path.isfile(path := os.path.expanduser(source)):  # its name may have brackets
-        return Path(path).name
+def source_name(source: str, *, is_file: bool | None = None) -> str:
+    """Return the last part of a path or URL before any wildcard. The name of a file may have brackets.
+
+    Without `is_file` the path is looked up, which is only for the user's own manifest. See `corpus_index.source_names`.
+    """
+    if is_file is None:
+        is_file = os.path.isfile(os.path.expanduser(source))
+    if is_file:
+        return PurePath(source).name
     return split_pattern(source.partition("?")[0] if "://" in source else source)[0].name or source
 
 

@@ -15,7 +15,6 @@ from geo_diloco.common.observability import printable
 from geo_diloco.manifest import DataSpec
 from geo_diloco.training.data.chunks import compress, decompress
 from geo_diloco.training.data.index import CorpusIndex, FileList
-from geo_diloco.training.data.local import source_name
 from geo_diloco.training.data.order import CorpusOrder
 from geo_diloco.training.data.sources import DataFile
 
@@ -37,13 +36,18 @@ class ChunkOrigins:
         index: CorpusIndex,
         read_files: Callable[[], FileList],
         read_counts: Callable[[], bytes | None],
+        read_names: Callable[[], list[str]],
     ) -> None:
-        """`spec` is the run's. `read_counts` returns the result of `pack_counts`, if the run has one."""
+        """`spec` is the run's. `read_counts` returns the result of `pack_counts`, if the run has one.
+
+        `read_names` returns the name of each of the run's sources.
+        """
         self._spec = spec
         self._part = part
         self.index = index
         self._read_files = read_files
         self._read_counts = read_counts
+        self._read_names = read_names
 
     @functools.cached_property
     def files(self) -> FileList:
@@ -81,9 +85,9 @@ class ChunkOrigins:
     @functools.cached_property
     def _prefix(self) -> str:
         """In a mixture, the source's name, or its position if two sources have one name."""
-        names = [source_name(each.source) for each in self._spec.mix]
-        if not names:
+        if not self._spec.mix:
             return ""
+        names = self._read_names()
         if len(set(names)) < len(names):
             return f"{self._part + 1}/"
         is_one_file = all(each.name == names[self._part] for each in self.files.train)

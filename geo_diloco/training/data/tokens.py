@@ -24,6 +24,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor, nn
 
+from geo_diloco.common.confinement import LentFolder
 from geo_diloco.errors import DataError
 from geo_diloco.manifest import DataSpec
 from geo_diloco.training.data.index import FileList
@@ -49,14 +50,15 @@ class Document:
     read: Callable[[], bytes]
 
 
-def documents(spec: DataSpec, *, data_dir: Path | None = None) -> Iterator[Document]:
+def documents(spec: DataSpec, *, data_dir: Path | None = None, follows_links: bool = False) -> Iterator[Document]:
     """Yield the source's documents, sorted by name. `data_dir` replaces the manifest's folder on this machine.
 
     A document's name is its relative path, plus the row number in a JSONL or Parquet file. Raises DataError if there
-    are no documents.
+    are no documents. For `follows_links`, see `LentFolder`.
     """
+    lent = None if data_dir is None else LentFolder(data_dir, follows_links)
     try:
-        root, files = _find_files(spec, data_dir)
+        root, files = _find_files(spec, lent)
     except OSError as error:
         raise DataError(f"{source_of(spec, data_dir)}: {error.strerror or error}") from error
     if len(files) > 1 and (data_dir is not None or spec.source != "stdlib"):
@@ -68,6 +70,8 @@ def documents(spec: DataSpec, *, data_dir: Path | None = None) -> Iterator[Docum
             "check the path, or point --data-dir at the data on this machine"
         )
     for path in files:
+        if lent is not None:
+            lent.check(str(path))
         name = path.relative_to(root).as_posix()
         if path.suffix == ".jsonl":
             yield from _jsonl_rows(path, name, spec.text_field)
@@ -96,10 +100,16 @@ def encode_documents(chosen: Iterable[Document], encoder: Encoder) -> Tokens:
 
 
 def share_tokens(
-    spec: DataSpec, share: int | Literal["heldout"], *, data_dir: Path | None = None, encoder: Encoder | None = None
+    spec: DataSpec,
+    share: int | Literal["heldout"],
+    *,
+    data_dir: Path | None = None,
+    follows_links: bool = False,
+    encoder: Encoder | None = None,
 ) -> Tokens:
     """Return a share's tokens: its documents in name order, separated by a newline or the end-of-text token."""
-    chosen = (each for each in documents(spec, data_dir=data_dir) if share_of(each.name, spec) == share)
+    listed = documents(spec, data_dir=data_dir, follows_links=follows_links)
+    chosen = (each for each in listed if share_of(each.name, spec) == share)
     _check_is_plain(spec)
     encoder = encoder or load_encoder(spec)
     tokens = encode_documents(chosen, encoder)
@@ -128,7 +138,7 @@ def whole_share(source: DataSource, share: int) -> Tokens:
 def _open_source(spec: DataSpec, data_dir: Path | None = None, heldout_sequences: int = 1) -> DataSource:
     """Open the corpus of the user's own manifest, outside a run."""
     _check_is_plain(spec)
-    source = spec.source if data_dir is None else source_in(data_dir, spec.source)
+    source = spec.source if data_dir is None else source_in(LentFolder(data_dir, follows_links=True), spec.source)
     files = FileList.of(discover(Location(source), spec))
     return open_files(files, spec, load_encoder(spec), heldout_sequences=heldout_sequences)
 
@@ -271,11 +281,11 @@ def evaluation_batches(tokens: Tokens, spec: DataSpec, num_sequences: int) -> li
     return list(torch.split(picked, spec.batch_size))
 
 
-def _find_files(spec: DataSpec, data_dir: Path | None) -> tuple[Path, list[Path]]:
-    if data_dir is None and spec.source == "stdlib":
+def _find_files(spec: DataSpec, lent: LentFolder | None) -> tuple[Path, list[Path]]:
+    if lent is None and spec.source == "stdlib":
         root = Path(sysconfig.get_path("stdlib"))
         return root, _files_below(root, (".py",), SKIPPED_FOLDERS)
-    source = Path(os.path.expanduser(spec.source) if data_dir is None else source_in(data_dir, spec.source))
+    source = Path(os.path.expanduser(spec.source) if lent is None else source_in(lent, spec.source))
     if source.is_file():
         return source.parent, [source]
     if source.is_dir():

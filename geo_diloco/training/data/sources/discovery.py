@@ -137,8 +137,11 @@ def _of_one_kind(
 
 
 def _glob_of(source: str) -> str:
-    if os.path.exists(os.path.expanduser(source)):
-        return ""
+    return "" if os.path.exists(os.path.expanduser(source)) else _stated_glob(source)
+
+
+def _stated_glob(source: str) -> str:
+    """Judge by the text alone. A path in somebody else's manifest is not looked up."""
     return split_glob(re.sub(r"\?[\w-]+=.*", "", source))[1]  # a URL's query is not a glob
 
 
@@ -151,7 +154,8 @@ def _list(context: Context) -> tuple[list[DataFile], str]:
         where, cause = getattr(error, "filename", None) or location.source, getattr(error, "strerror", None) or error
         remedy = "try again later" if isinstance(error, RateLimited) else "check the path or URL and your access to it"
         raise DataError(printable(f"{where}: {cause}; {remedy}")) from error
-    pattern, inherited = _glob_of(location.source), _glob_of(context.spec.source)
+    pattern = _glob_of(location.source)
+    inherited = _glob_of(context.spec.source) if location.lent is None else _stated_glob(context.spec.source)
     if inherited and not (pattern or location.remote or location.store.single):
         if matches := matching(sizes, inherited):
             for name in sizes.keys() - matches.keys():

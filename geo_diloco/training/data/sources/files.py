@@ -9,6 +9,7 @@ from typing import Annotated, Any, Literal, NamedTuple
 from numpy.typing import NDArray
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field
 
+from geo_diloco.common.confinement import check_name
 from geo_diloco.errors import DataError
 from geo_diloco.manifest import RowSpec
 
@@ -21,13 +22,6 @@ Compression = Literal["gzip", "zstd", "bz2", "xz"]
 
 class SourceUnavailable(DataError):
     """A transient failure: a lost connection, a timeout, HTTP 429 or 5xx. The read can be retried."""
-
-
-def check_name(name: str) -> str:
-    """Raise ValueError unless `name` stays below the folder that it is joined to."""
-    if "\0" in name or not {"", ".", ".."}.isdisjoint(name.replace("\\", "/").split("/")):
-        raise ValueError("the name is not a relative path inside the corpus")
-    return name
 
 
 def check_encoding(name: str) -> str:

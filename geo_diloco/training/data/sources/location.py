@@ -6,8 +6,9 @@ import re
 from typing import IO
 from urllib.parse import unquote
 
+from geo_diloco.common.confinement import LentFolder, check_name
 from geo_diloco.errors import ConsentError, DataError
-from geo_diloco.training.data.sources.files import check_name, printable
+from geo_diloco.training.data.sources.files import printable
 from geo_diloco.training.data.sources.stores import Store
 from geo_diloco.training.data.sources.stores.local import LocalStore
 from geo_diloco.training.data.sources.stores.retries import Retries
@@ -28,13 +29,17 @@ class Location:
 
     `restricted` is for a URL from someone else's manifest: only public addresses are contacted, without this
     machine's credentials. Anything else raises ConsentError, here or at the first request.
+    With `lent`, so does a local file or folder outside that one.
     """
 
-    def __init__(self, source: str, *, restricted: bool = False, retries: Retries | None = None) -> None:
+    def __init__(
+        self, source: str, *, restricted: bool = False, retries: Retries | None = None, lent: LentFolder | None = None
+    ) -> None:
+        self.lent = lent
         self.source, self.retries = source, retries or Retries()
         self.remote = is_remote(source)
         try:
-            self.store = _store(source, restricted, self.retries)
+            self.store = _store(source, restricted, self.retries, lent)
         except ValueError as error:
             raise DataError(printable(f"{source}: {error}; correct data.source")) from error
 
@@ -52,7 +57,7 @@ class Location:
         return f"{root.rstrip('/')}/{name}"
 
 
-def _store(source: str, restricted: bool, retries: Retries) -> Store:
+def _store(source: str, restricted: bool, retries: Retries, lent: LentFolder | None) -> Store:
     scheme = _scheme(source)
     if scheme in ("http", "https"):
         from geo_diloco.training.data.sources.stores.web import WebStore
@@ -73,4 +78,4 @@ def _store(source: str, restricted: bool, retries: Retries) -> Store:
         )
     if is_remote(source):
         raise ValueError("supported are local paths and https://, http://, hf://datasets/ and s3:// URLs")
-    return LocalStore(unquote(source[len("file://") :]) if scheme else source)
+    return LocalStore(unquote(source[len("file://") :]) if scheme else source, lent)

@@ -83,6 +83,7 @@ def test_every_setting_that_is_not_about_training_gets_there(name: str) -> None:
         "congestion": "cubic",
         "log_level": "debug",
         "allow_private_urls": True,
+        "follow_links": True,
         "resource_check": False,
         "port_mapping": False,
         "keep_history": True,

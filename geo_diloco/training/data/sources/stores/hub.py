@@ -10,7 +10,8 @@ from urllib.parse import quote, unquote
 from huggingface_hub import HfApi, RepoFile, constants, get_token, hf_hub_url
 from huggingface_hub.errors import HfHubHTTPError
 
-from geo_diloco.training.data.sources.files import Notes, check_name
+from geo_diloco.common.confinement import check_name
+from geo_diloco.training.data.sources.files import Notes
 from geo_diloco.training.data.sources.stores import Store, depth_of, matching, split_glob
 from geo_diloco.training.data.sources.stores.client import Client, ResolvedLinks, open_url
 from geo_diloco.training.data.sources.stores.retries import Retries, check_transient

@@ -9,6 +9,7 @@ from collections import deque
 from pathlib import PurePath
 from typing import IO
 
+from geo_diloco.common.confinement import LentFolder, parts_below
 from geo_diloco.training.data.sources.files import Notes
 from geo_diloco.training.data.sources.stores import Store, check_size, depth_of, matching, split_glob
 
@@ -16,7 +17,8 @@ _NOT_STDLIB = frozenset({"site-packages", "dist-packages", "__pycache__", "test"
 
 
 class LocalStore(Store):
-    def __init__(self, source: str) -> None:
+    def __init__(self, source: str, lent: LentFolder | None = None) -> None:
+        self._lent = lent
         self._stdlib = source == "stdlib"
         path, self._pattern = os.path.expanduser(source), ""
         if self._stdlib:
@@ -44,6 +46,8 @@ class LocalStore(Store):
                 notes.add(prefix, "left out: link to a parent folder or to one that is already listed")
                 continue
             seen.add(path)
+            if prefix:
+                self._confine(os.path.join(self._folder, prefix.removesuffix("/")))
             for entry in sorted(os.scandir(path), key=lambda each: each.name):
                 name = prefix + entry.name
                 if entry.is_symlink() and not os.path.exists(entry):
@@ -63,9 +67,16 @@ class LocalStore(Store):
         return matching(sizes, self._pattern)
 
     def open(self, name: str, size: int | None) -> IO[bytes]:
+        if parts_below(name) is None:
+            raise OSError("no file can have this name on this system")
         path = os.path.join(self._folder, name)
+        self._confine(path)
         check_size(_regular_size(path), size)
         return open(path, "rb", buffering=1 << 15)
+
+    def _confine(self, path: str) -> None:
+        if self._lent is not None:
+            self._lent.check(path)
 
 
 def _regular_size(path: str) -> int:

@@ -19,8 +19,9 @@ from typing import IO, Any, TypeVar
 from urllib.parse import parse_qsl, quote, urlencode
 from xml.etree import ElementTree
 
+from geo_diloco.common.confinement import check_name
 from geo_diloco.common.proxies import ProxyError, proxy_for
-from geo_diloco.training.data.sources.files import Notes, check_name
+from geo_diloco.training.data.sources.files import Notes
 from geo_diloco.training.data.sources.stores import Store, check_size, depth_of, matching, split_glob
 from geo_diloco.training.data.sources.stores.client import Client, RemoteFile, ResolvedLinks, open_url
 from geo_diloco.training.data.sources.stores.retries import RateLimited, Retries
