@@ -12,11 +12,13 @@ from torch import Tensor
 from geo_diloco.config import PeerConfig
 from geo_diloco.errors import UserError
 from geo_diloco.node.api.session import PeerSession
+from geo_diloco.node.api.sidecar import learner_settings
 from geo_diloco.node.control.limits import UsageLimits
 from geo_diloco.node.handlers.learner import LearnerHandler
 from geo_diloco.node.loader.ahead import read_ahead
 from geo_diloco.node.loader.batches import LeasedBatches, SequenceSource
 from geo_diloco.node.loader.data import PeerData
+from geo_diloco.node.resources.batch_limit import BatchLimit
 from geo_diloco.protocol.effects import StartTraining
 from geo_diloco.protocol.messages import BlobRef
 from geo_diloco.runtime.storage.store import BlobStore
@@ -46,6 +48,8 @@ class PeerReader:
         self._download_ended = threading.Condition()
         self._config = config
         self._data = self._data_for(config)
+        own = learner_settings(config) if config.can_serve else config
+        self._batch_limit = BatchLimit(self._manifest, own, UsageLimits(own, session.run_dir).has_room, session.log)
         self.smallest_step = 1
         """The sequences below which a step does not follow the run's plan."""
         self._source: DataSource | None = None
@@ -81,7 +85,7 @@ class PeerReader:
 
         def read(schedule: RunSchedule) -> Tensor:
             if sizer is None or schedule.batch_size is None:
-                return self._sequences(schedule.full_batch_size)
+                return self._sequences(self._batch_limit.rows(schedule.full_batch_size))
             return self._sequences(sizer.next_size(schedule.batch_size))
 
         yield from self._until_stopped(read)
@@ -100,7 +104,7 @@ class PeerReader:
 
         def read(schedule: RunSchedule) -> Batch:
             planned = _planned_parts(schedule, spec.sequence_length)
-            full_size = SEQUENCE_PARTS * (schedule.full_batch_size or spec.batch_size)
+            full_size = SEQUENCE_PARTS * self._batch_limit.rows(schedule.full_batch_size)
             size = full_size if planned is None else sizer.next_size(planned)
             sequences, rest = divmod(size, SEQUENCE_PARTS)
             if not rest:

@@ -31,6 +31,10 @@ from geo_diloco.training.data.streaming import LEFT_OUT
 
 PREFETCH_BATCHES = 16
 """The most batches that are queued. Reading resumes when half of them are left, which saves thread switches."""
+PREFETCH_BYTES = 64 << 20
+"""The most that the queue holds, however large a batch is. A larger batch is taken from it in parts."""
+_ITEM_BYTES = 256
+"""The objects around one queued sequence."""
 GRANT_WAIT_S = 10.0
 """How long a learner without shares waits before it reads data without a lease. One that lost its link does not."""
 POLL_S = 0.1
@@ -69,7 +73,7 @@ class LeasedBatches:
         """For each share to read, the cursor up to which it has been queued."""
         self._queue: deque[_Item] = deque()
         self._unreported: dict[int, int] = {}
-        self._capacity = PREFETCH_BATCHES * spec.batch_size
+        self._capacity = self._capacity_for(spec.batch_size)
         self._needed_amendment = 0
         self._spare = random.Random().randrange(spec.leased_shares)
         """The share that was last read without a lease. Those after it are the next."""
@@ -98,7 +102,7 @@ class LeasedBatches:
         """
         rows: list[NDArray[Any]] = []
         with self._changed:
-            self._capacity = PREFETCH_BATCHES * max(size or 0, self._spec.batch_size)
+            self._capacity = self._capacity_for(max(size or 0, self._spec.batch_size))
             while len(rows) < (size or self._spec.batch_size):
                 if not self._queue:
                     self._changed.notify_all()
@@ -123,6 +127,10 @@ class LeasedBatches:
         if self._ahead is not None:
             self._ahead.close()
         self._thread.join(CLOSE_S)
+
+    def _capacity_for(self, batch_size: int) -> int:
+        item_bytes = 4 * self._spec.sequence_length + _ITEM_BYTES
+        return min(PREFETCH_BATCHES * batch_size, PREFETCH_BYTES // item_bytes)
 
     def _wait_for_item(self, check: Callable[[], None]) -> None:
         deadline = time.monotonic() + GRANT_WAIT_S

@@ -47,6 +47,8 @@ LIBRARY_BYTES = 700_000_000
 """Python with torch, transformers and hivemind imported, and a tokenizer."""
 COMPILER_BYTES = 150_000_000
 """numba and the compiled int4 kernels, which only a run with large fragments loads."""
+_TOKEN_BYTES = 16
+"""The copies of one token's id in a step, whatever the micro-batch."""
 _STATE_DISK_BYTES = {"learner": 3 * 16 + 4, "follower": 4 * 4, "syncer": 4 * 8 + 4}
 """The disk bytes per model parameter that each role needs.
 
@@ -89,7 +91,7 @@ def host_bytes(manifest: RunManifest, layout: Layout, role: Role, config: PeerCo
     total = _working_bytes(manifest, layout) + (_state_bytes(manifest, count) if role == "syncer" else 4 * count)
     if role == "learner":
         total += 3 * _buffer_bytes(4 * largest, config)  # fragments being sampled and adopted
-        total += 16 * manifest.data.batch_size * manifest.data.sequence_length  # token ids, whatever the micro-batch
+        total += _TOKEN_BYTES * manifest.data.batch_size * manifest.data.sequence_length
         total += _ranks_bytes(count, largest, config)
     elif role == "syncer":
         model = ModelMemory(manifest, layout)
@@ -226,6 +228,12 @@ def batches_per_step(manifest: RunManifest, ranks: int, *, scaled: bool) -> int:
         shortest = max(STEPS_MIN, MERGES_MIN * manifest.sync.interval_steps) * manifest.rules().tokens_per_step
         count = min(ranks, CREDIT_FACTOR, manifest.stop.tokens // shortest if manifest.stop.tokens else ranks)
     return max(count, -(-ranks // manifest.data.batch_size))
+
+
+def step_bytes_per_row(manifest: RunManifest, config: PeerConfig) -> int:
+    """Return the most memory that a sequence of the run's batch takes in a rank, which holds a whole step's ids."""
+    batches = batches_per_step(manifest, _num_ranks(config), scaled=True)
+    return _TOKEN_BYTES * manifest.data.sequence_length * batches
 
 
 def workload(manifest: RunManifest, config: PeerConfig, *, on_cpu: bool = True) -> Workload:

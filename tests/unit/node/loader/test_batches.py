@@ -120,6 +120,16 @@ def test_reading_resumes_after_the_queue_was_full(loader: Loader) -> None:
     assert [row[2] for _ in range(count) for row in loader.take()] == list(range(2 * count))
 
 
+def test_a_large_batch_does_not_enlarge_the_queue(loader: Loader, monkeypatch: pytest.MonkeyPatch) -> None:
+    sequence_bytes = 4 * DataSpec().sequence_length
+    monkeypatch.setattr(batches, "PREFETCH_BYTES", 40 * sequence_bytes)
+    loader.grant({2: 0})
+    batch = loader.batches.next_batch(lambda: None, 500)
+    assert batch[:, 2].tolist() == list(range(500))
+    assert 0 < loader.batches._capacity <= 40
+    assert loader.num_read <= 500 + 40 + 1
+
+
 def test_prefetched_data_of_a_revoked_share_is_dropped(loader: Loader) -> None:
     loader.grant({2: 0})
     assert loader.is_full.wait(60)
