@@ -14,7 +14,7 @@ from geo_diloco.runtime.storage.archive import SnapshotArchive
 from geo_diloco.runtime.storage.chain import read_entries
 from geo_diloco.tools.admin.finish import finish
 from tests.support.peers import Peers
-from tests.support.releases import RELEASE_013, released_code
+from tests.support.releases import RELEASE_013, RELEASE_014, released_code
 from tests.support.torchrun import Torchrun
 from tests.support.waiting import LEASE_S, LIMIT_S
 
@@ -75,7 +75,7 @@ def assert_replays(root, *names):
 
 
 def test_the_sources_follow_amended_weights_through_a_failover_and_nothing_repeats(tmp_path):
-    write_run(tmp_path, 2, 1, 0)  # by size, since the manifest's own order would otherwise repeat a source
+    write_run(tmp_path, 1, 1, 0)
     with Peers(tmp_path) as peers:
         invite = peers.found()
         peers.standby("standby", invite)
@@ -99,13 +99,26 @@ def test_the_sources_follow_amended_weights_through_a_failover_and_nothing_repea
         first = rows_in(peers.log("first"))
         assert len(steps_in(peers.log("first"))[-1]["rows"]) == 7
 
-    assert before["digits"] == 0 and before["lower"] / before.total() == pytest.approx(2 / 3, abs=0.06)
+    assert before["digits"] == 0 and before["lower"] / before.total() == pytest.approx(0.5, abs=0.06)
     after = Counter(map(source_of, first[reached:] + rows_in(site_output)))
     assert after["lower"] == 0 and after["upper"] / after.total() == pytest.approx(0.75, abs=0.03)
     assert max(Counter(first + rows_in(site_output)).values()) == 1
     ranks = {(step["rank"], len(step["rows"]), round(7 * step["scale"] / 2, 6)) for step in steps_in(site_output)}
     assert ranks == {(0, 4, 4), (1, 3, 3)}
     assert_replays(tmp_path, "founder", "standby", "first", "site")
+
+
+def test_a_released_learner_reads_a_new_mixture_in_the_same_order(tmp_path):
+    write_run(tmp_path, 1, 1)
+    with Peers(tmp_path) as peers:
+        invite = peers.found()
+        peers.start("old", invite, tmp_path / "old", module=LEARNER, code=released_code(RELEASE_014))
+        peers.start("new", invite, tmp_path / "new", module=LEARNER)
+        peers.run("amend", "amend", tmp_path / "founder", "--set", "batch_size=32")
+        peers.wait(lambda: min(len(rows_in(peers.log(name))) for name in ("old", "new")) >= 3000, "rows of both")
+        rows = rows_in(peers.log("old"))[:3000] + rows_in(peers.log("new"))[:3000]
+    assert Counter(map(source_of, rows))["upper"] / len(rows) == pytest.approx(0.5, abs=0.06)
+    assert max(Counter(rows).values()) == 1
 
 
 def test_a_cooldown_survives_a_failover_and_an_extension_goes_on_from_before_it(tmp_path):

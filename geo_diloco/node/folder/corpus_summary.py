@@ -25,6 +25,8 @@ class CorpusSummary(BaseModel):
     """The share of the measured conversations whose last answer a training row has too."""
     file_digests: list[str] = []
     """The `files_digest` of each source, or "" for one that is remote. Earlier releases wrote fewer, or none."""
+    leads_in_order: bool = False
+    """Whether the shares of a mixture's leading source are not shuffled, even if a learner's own data replaces it."""
 
 
 def has_summary(manifest: RunManifest) -> bool:

@@ -29,7 +29,7 @@ from geo_diloco.training.data.chunks import content_digest, decompress
 from geo_diloco.training.data.corpus import run_encoder
 from geo_diloco.training.data.index import CorpusIndex, FileList, open_reader
 from geo_diloco.training.data.local import chunk_function, files_digest, open_files, split_pattern
-from geo_diloco.training.data.mixture import Mixture, heldout_sequences
+from geo_diloco.training.data.mixture import Mixture, heldout_sequences, leading
 from geo_diloco.training.data.sources import Location, SourceUnavailable, is_remote
 from geo_diloco.training.data.sources.stores.retries import Retries
 from geo_diloco.training.data.stdlib import StdlibSource
@@ -266,7 +266,10 @@ class PeerData:
                 self._log.note("data", f"{source}: {line}")
             size = found.sequences(spec.sequence_length, packing=bool(spec.chat and spec.chat.packing))
         heldout = heldout_sequences(self._manifest, files, size)
-        opened = open_files(files, spec, encoder, heldout_sequences=heldout, cache=cache, sequences=size)
+        in_order = read_summary(self._folder.assets).leads_in_order and part == leading(spec)
+        opened = open_files(
+            files, spec, encoder, heldout_sequences=heldout, cache=cache, sequences=size, in_order=in_order
+        )
         opened.own_sequences = size
         return opened
 

@@ -183,6 +183,7 @@ def _index_sources(
     answers: list[bool] = []
     digests: list[str] = []
     habits = ChatHabits()
+    leads_in_order = len(spec.mix) > 1
     for each, own in zip(files, spec.parts(), strict=True):
         if _is_scanned(each, own):
             each.check_indexable()
@@ -195,7 +196,7 @@ def _index_sources(
             sizes.append(found.sequences(length, packing=bool(spec.chat and spec.chat.packing)))
             open_journal = partial(journals.open, part) if journals else None
             indexer = _build_index(manifest, own, each, sizes[-1], encoder, store, log, open_journal)
-            index = indexer.index
+            index = indexer.index.in_order() if leads_in_order and part == leading(spec) else indexer.index
             digests.append(indexer.files_digest)
             left_out += _left_out(indexer.repeats, name, log)
             answers += indexer.repeats.answers()
@@ -218,6 +219,7 @@ def _index_sources(
         left_out=left_out[:REPEATS_MAX],
         repeated_answers=repeated,
         file_digests=digests,
+        leads_in_order=leads_in_order,
     )
     write_summary(store.root, summary)
     budget = f", so stop.tokens is about {manifest.stop.tokens / epoch:.2f} epochs" if manifest.stop.tokens else ""

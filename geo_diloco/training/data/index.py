@@ -162,7 +162,7 @@ class CorpusIndex(_Stored):
     """The scanned chunks. If the corpus was not scanned, this is empty and `train` is divided evenly."""
     num_shares: Annotated[int, Field(ge=1, le=100_000)]
     random_access: bool
-    """Chunks are cheap to read in any order, so each epoch shuffles the shares."""
+    """Whether each epoch shuffles the shares. That needs chunks that are cheap to read in any order."""
     heldout_below: Annotated[int, Field(ge=0, le=1 << 64)] = Field(default=0, exclude_if=lambda value: not value)
     """Conversations whose `record_hash` is below this are held out, wherever they are."""
 
@@ -171,6 +171,10 @@ class CorpusIndex(_Stored):
         if len(self.chunks) not in (0, self.num_chunks):
             raise ValueError("the number of chunks is wrong")
         return self
+
+    def in_order(self) -> Self:
+        """Return this index with shares that follow one another, as a mixture's leading source needs them."""
+        return self.model_copy(update={"random_access": False})
 
     def chunk(self, number: int) -> Chunk:
         if number == HELDOUT:

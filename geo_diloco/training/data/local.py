@@ -97,11 +97,14 @@ def open_files(
     heldout_sequences: int = 1,
     cache: TokenCache | None = None,
     sequences: int = 0,
+    in_order: bool = False,
 ) -> ChunkSource:
     """Index the files and return their tokens. For `sequences`, see `IndexBuilder`. Raises DataError."""
     builder = IndexBuilder(files, spec, sequences=sequences)
     try:
         index = builder.build(heldout_sequences, scan=builder.corpus_bytes <= SCAN_BYTES_MAX)
+        if in_order:
+            index = index.in_order()
         read = chunk_function(builder.reader, index)
         source = ChunkSource(spec, index, read, encoder, close=builder.reader.close, cache=cache, mutable=True)
         check_has_sequence(source, index, files, spec)
