@@ -16,6 +16,7 @@ from geo_diloco.errors import ConfigError
 
 if TYPE_CHECKING:
     from geo_diloco.config import PeerConfig
+    from geo_diloco.groups.folder import GroupFolder, MemberRecord
     from geo_diloco.runtime.wire.group import GroupInvite
 
 GROUP_PORT = 31342
@@ -143,7 +144,12 @@ def _table(found: Sequence[Mapping[str, Any]]) -> str:
 def trust(
     name: Annotated[str, typer.Argument(help="The group's name.")],
     members: Annotated[list[str], typer.Argument(help="The members' names or ids, from `group members`.")],
-    revoke: Annotated[bool, typer.Option("--revoke", help="Take the trust back, also in the current run.")] = False,
+    revoke: Annotated[
+        bool,
+        typer.Option(
+            "--revoke", help="Take the trust back, also in the current run. The member keeps the relays' secrets."
+        ),
+    ] = False,
     yes: Yes = False,
 ) -> None:
     """Let members take over as the syncer, so that your runs go on while this machine is off.
@@ -166,6 +172,18 @@ def trust(
     folder.trust(list(found), is_trusted=False)
     revoke_in_awaited_runs(folder, warn)
     answer(f"{machines} may no longer take over")
+    _warn_of_relay_secrets(folder, found)
+
+
+def _warn_of_relay_secrets(folder: GroupFolder, members: Mapping[str, MemberRecord]) -> None:
+    """`members` are as they were before they lost their rights."""
+    trusted = " and ".join(member.describe(key) for key, member in members.items() if member.is_trusted)
+    if trusted and folder.read().address.relay:
+        warn(
+            f"{trusted} may keep the secrets of the group's relays, which allow sending traffic through them but not "
+            "reading any. To replace one, delete relay.secret in that relay's --state-dir and restart it. Then repeat "
+            f"`geo-diloco group create {folder.name}` with a --relay for each relay's current address."
+        )
 
 
 @app.command()
@@ -189,6 +207,7 @@ def remove(
         raise typer.Exit(1)
     folder.remove_member(key)
     revoke_in_awaited_runs(folder, warn)
+    _warn_of_relay_secrets(folder, {key: removed})
     invite = folder.invite().to_string()
     if as_json:
         answer(json.dumps({"removed": removed.name, "id": key, "device": removed.device, "invite": invite}))

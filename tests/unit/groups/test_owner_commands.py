@@ -131,6 +131,18 @@ def test_a_member_keeps_the_name_with_which_it_was_admitted(lab):
     assert removed.items() >= {"removed": "eve", "id": EVE, "device": "cpu"}.items()
 
 
+@pytest.mark.parametrize("arguments", [("trust", "lab", "ada", "--revoke"), ("remove", "lab", "ada")])
+@pytest.mark.parametrize(("has_relay", "was_trusted"), [(True, True), (True, False), (False, True)])
+def test_the_owner_is_told_who_keeps_the_relays_secrets(lab, arguments, has_relay, was_trusted):
+    lab.check_in(ADA, "ada")
+    lab.folder.trust([ADA], is_trusted=was_trusted)
+    if has_relay:
+        address = lab.folder.read().address
+        lab.folder.set_address(address.model_copy(update={"relay": f"relay://{'s' * 32}@127.0.0.1:{address.port}"}))
+    said = CliRunner().invoke(app, ["group", *arguments], catch_exceptions=False).stderr
+    assert ("may keep the secrets of the group's relays" in said) == (has_relay and was_trusted)
+
+
 def test_a_member_that_says_it_has_left_can_be_removed(lab):
     lab.check_in(EVE, "eve")
     lab.check_in(EVE, "eve", state="left")

@@ -3,10 +3,14 @@
 import os
 import shutil
 from dataclasses import replace
+from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
+from geo_diloco.config import PeerConfig, load_peer_config
 from geo_diloco.errors import ConsentError, DataError
+from geo_diloco.groups.membership import MemberFolder
 from geo_diloco.manifest import SourceSpec
 from geo_diloco.node.corpus_index import all_origins
 from geo_diloco.node.startup.consent import record_member
@@ -119,6 +123,14 @@ def test_the_lent_folder_may_itself_be_a_link(tmp_path, is_member):
     if is_member:
         record_member(run.folder)
     assert run.epoch(data_dir=tmp_path / "lent") == rows
+
+
+def test_a_login_repeats_the_request_to_follow_links(tmp_path, monkeypatch):
+    started = []
+    monkeypatch.setattr("geo_diloco.system.autostart.add", lambda name, arguments: started.extend(arguments))
+    invite = SimpleNamespace(name="lab", group="a" * 64)
+    MemberFolder(invite, tmp_path).start_at_login(PeerConfig(data_dir=tmp_path, follow_links=True))
+    assert load_peer_config({}, environment={}, file=Path(started[started.index("--config") + 1])).follow_links
 
 
 def test_a_founder_follows_its_own_links(tmp_path):
