@@ -144,6 +144,7 @@ COMMANDS: dict[str, list[str]] = {
             *("--activation-checkpointing", "--quantize-base", "--compile"),
             "--parallel",
             "--allow-private-urls",
+            "--follow-links",
             "--data-cache",
             "--micro-batch",
             "--resource-check",
