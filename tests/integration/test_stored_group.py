@@ -1,6 +1,7 @@
 """Stored groups and memberships still work.
 
 0.12.0 wrote a stopped `finetune` of described rows. 0.13.0 wrote a trusted member, and one that holds a finished model.
+0.14.0 wrote a group with two relays.
 """
 
 import json
@@ -12,9 +13,10 @@ from safetensors.torch import load_file
 from geo_diloco.groups.membership import MemberFolder
 from geo_diloco.node import replay
 from geo_diloco.runtime.storage.chain import read_entries
-from tests.fixtures.fine_tunes import COMMITS, token_stream
+from tests.fixtures.fine_tunes import COMMITS, running_relay, token_stream
+from tests.fixtures.groups import RELAY_PORTS
 from tests.support.script_runs import command
-from tests.support.stored_group import STOPPED, TRUSTED, WAITING, StoredGroup
+from tests.support.stored_group import RELAYED, STOPPED, TRUSTED, WAITING, StoredGroup
 from tests.support.stored_runs import commits_of
 
 pytestmark = pytest.mark.integration
@@ -27,6 +29,7 @@ def group(request, tmp_path):
         yield stored
 
 
+@pytest.mark.parametrize("group", [STOPPED, RELAYED], indirect=True)
 def test_the_tapes_replay(group):
     for folder in (group.founder, group.founder / "peer-1", group.members_run):
         result = replay(folder / "tape.jsonl")
@@ -127,3 +130,22 @@ def test_the_waiting_model_is_collected(group, monkeypatch):
     base = load_file(group.root / "base/model.safetensors")
     torch.testing.assert_close(weights, load_file(group.root / "expected.safetensors"))
     assert any(not torch.allclose(weights[name], base[name], atol=1e-3) for name in base)
+
+
+@pytest.mark.slow
+@on_fixed_ports
+@pytest.mark.parametrize("group", [RELAYED], indirect=True)
+@pytest.mark.parametrize("relay", [0, 1])
+def test_the_group_with_two_relays_resumes_through_either(group, relay):
+    before = commits_of(group.founder)
+    learner = group.read(group.members_run / "summary.json")["peer"]
+    with running_relay(group.root / f"relay-{relay}", RELAY_PORTS[relay]):
+        group.start_member()
+        assert "resuming the unfinished run" in group.finetune()
+        assert group.stop("member") == 0
+
+    commits = commits_of(group.founder)
+    assert commits[: len(before)] == before
+    assert learner in {each.peer for commit in commits[len(before) :] for each in commit.participants}
+    assert group.read("model/geo_diloco.json")["final"]
+    assert replay(group.founder / "tape.jsonl").divergence is None

@@ -10,6 +10,7 @@ from tests.support.peers import Peers
 from tests.support.stored_runs import copy_run
 
 STOPPED, TRUSTED, WAITING = "release012/group", "release013/trusted", "release013/waiting"
+RELAYED = "release014/relayed"
 """`tests/fixtures/groups.py` describes them."""
 
 
@@ -19,7 +20,7 @@ class StoredGroup(Peers):
     def __init__(self, folder, name=STOPPED):
         super().__init__(copy_run(name, folder))
         (self.membership,) = self.root.glob("member/geo_diloco/memberships/*")
-        self._member_flags = () if name == STOPPED else STANDBY_FLAGS
+        self._member_flags = () if name in (STOPPED, RELAYED) else STANDBY_FLAGS
         if name != TRUSTED:
             self.founder = founder_folder(self.root)
             (self.members_run,) = self.run_folders()
@@ -39,9 +40,13 @@ class StoredGroup(Peers):
 
     def finetune(self, *flags, **options):
         """Run the stored command to its end, and return its output. Other options make it a new run."""
-        self.begin("owner", *FINETUNE, *flags, **options)
-        self.wait(lambda: self.processes["owner"].poll() is not None, "the end of the fine-tune")
-        assert self.ended("owner") == 0, self.log("owner")
+        return self.owners_command(*FINETUNE, *flags, **options)
+
+    def owners_command(self, *arguments, status=0, **options):
+        self.begin("owner", *arguments, **options)
+        self.may_fail |= {"owner"}
+        self.wait(lambda: self.processes["owner"].poll() is not None, "the end of the owner's command")
+        assert self.ended("owner") == status, self.log("owner")
         return self.log("owner")
 
     def run_folders(self):
