@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import secrets
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
@@ -169,6 +169,10 @@ class GroupRecord(BaseModel):
             self._forget(min(self.awaited, key=lambda each: (each in models, bool(self.holders(each)))))
         self.awaited = [*self.awaited, run]
 
+    def recall(self, runs: Iterable[str]) -> None:
+        """Await the runs that a new member keeps. This record may have replaced one that awaited them."""
+        self.awaited = list(dict.fromkeys((*self.awaited, *runs)))[:AWAITED_MAX]
+
     def settle(self, run: str, *, has_everything: bool) -> None:
         """Note that the run has finished, or that its owner has stopped it."""
         if self.ongoing == run:
@@ -293,7 +297,10 @@ class GroupFolder:
         try:
             return GroupRecord.model_validate_json(system.read_file(self._record))
         except (OSError, ValidationError) as exc:
-            remedy = "restore it from a backup, or delete it and create the group again"
+            remedy = (
+                "restore it from a backup. Or delete it, create the group again, and have the members join with the "
+                "new invite before you run another command. Once trusted again, they hand over any model that waits"
+            )
             raise RunDirError(f"{self._record} is missing or damaged", remedy=remedy) from exc
 
     @contextmanager

@@ -241,6 +241,7 @@ def _admit(record: GroupRecord, check_in: CheckIn) -> bool:
         if not has_invite or len(record.members) >= MEMBERS_MAX:
             return False
         record.members[key] = record.departed.pop(key, MemberRecord(name=check_in.name))
+        record.recall(check_in.kept)
     member = record.members[key]
     if PRINTED_ID.fullmatch(member.name):  # no command takes that for a name
         member.name = check_in.name

@@ -72,7 +72,7 @@ _HAS_RUN = (GroupStage.GATHERING, GroupStage.TRAINING)
 _TOLD_TO_OWNER: dict[type, str] = {
     DiskShortageError: "it needs more disk space than this machine has free, or than its --max-disk allows",
     ResourceError: "it needs more memory than this machine has free, or than its --max-memory allows",
-    ConsentError: "it names files that it does not serve, or a URL that is not public",
+    ConsentError: "it names files that it does not serve or a URL that is not public, or a link leaves the --data-dir",
     DataError: "its data, tokenizer or chat template can't be read on this machine",
     ConfigError: "it needs a script or a member's own data, or does not suit this machine's flags",
     ModelError: "its model can't be built or trained on this machine; compare the versions of transformers",
@@ -298,6 +298,8 @@ class GroupMember:
             flags = ["--name", member_name(self._config), "--run-dir", str(self._membership.root)]
             if self._config.data_dir is not None:
                 flags += ["--data-dir", str(self._config.data_dir)]
+            if self._config.follow_links:
+                flags.append("--follow-links")
             sequel = f"; for the owner to collect the model, join again with {command_line(flags)}"
             self.tell(f"exiting, since the run has ended{sequel if holds_model else ''}")
         elif has_waited:
@@ -571,14 +573,27 @@ def serve_group(
         description = {"name": name, "device": device[:100], "has_gpu": has_gpu, "has_address": config.can_serve}
         is_member = asyncio.run(_follow(member, membership, **description))
         if not is_member:
-            membership.end()
-            raise RefusedError(
-                f"{membership.invite.name} does not admit this machine: it was removed, its invite was replaced when "
-                "another member was, or the group is full",
-                remedy="ask the owner for the current invite",
-            )
+            raise _end_refused(membership, say)
         if member.failure is not None:
             raise member.failure
+
+
+def _end_refused(membership: MemberFolder, say: Callable[[str], None]) -> RefusedError:
+    """End the membership, but keep what the owner may lack: a group that has lost its record refuses everybody."""
+    waiting = membership.waiting_runs()
+    membership.end(keep=waiting)
+    for run, is_finished in waiting.items():
+        what = "the finished model" if is_finished else "what may be the only copy"
+        export = command_line(["geo-diloco", "export", str(membership.standby_folder(run)), "--merge", "--to", run[:8]])
+        say(f"this machine still holds {what} of run {run[:8]}; to save it, run `{export}`")
+    if waiting:
+        leave = command_line(["geo-diloco", "group", "leave", str(membership.root)])
+        say(f"The owner can collect that once this machine has joined again. To delete it, run `{leave}`")
+    return RefusedError(
+        f"{membership.invite.name} does not admit this machine: it was removed, its invite was replaced when "
+        "another member was, or the group is full",
+        remedy="ask the owner for the current invite",
+    )
 
 
 def _describe_device(config: PeerConfig, say: Callable[[str], None]) -> tuple[str, bool]:

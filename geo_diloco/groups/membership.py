@@ -132,15 +132,19 @@ class MemberFolder:
             problem = f"--at-login: {exc.filename}: {exc.strerror or exc}"
             raise ConfigError(problem, remedy="make that folder writable") from exc
 
-    def end(self) -> None:
-        """Delete everything that the membership has stored, and do not start at login any more."""
+    def end(self, *, keep: Collection[str] = ()) -> None:
+        """Delete what the membership has stored, and do not start at login any more.
+
+        The standby's state of the runs in `keep` stays, with the key and the invite that a return needs.
+        """
         with disk_failures(self.root):
             if self._settings.exists():
                 autostart.remove(self._login_name)
-            self.awaited = ()
+            self.awaited = keep
             self.remove_runs()
             shutil.rmtree(self.root / BASES_FOLDER, ignore_errors=True)
-            for path in (self._settings, self._ongoing, self._contacts, self._key, self.root / _INVITE_FILE):
+            for_return = () if keep else (self._contacts, self._key, self.root / _INVITE_FILE)
+            for path in (self._settings, self._ongoing, *for_return):
                 path.unlink(missing_ok=True)
 
     def run_folder(self, run: str) -> Path:

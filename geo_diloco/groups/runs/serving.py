@@ -142,6 +142,7 @@ class ServedRun:
                         return None
                     founder.wait_finished(POLL_S if self._may_begin else GATHER_POLL_S)
                 own, syncers = self._see_end(founder, show, on_trained)
+                has_everything = self._collect_snapshots(founder, syncers, show)
             except KeyboardInterrupt:
                 self._stop_everybody(founder)
                 raise
@@ -150,7 +151,7 @@ class ServedRun:
                 raise
         if syncers.peer != own.peer:
             own = adopt_report(RunDir(self.folder), own, syncers, EventLog(level="warning", stream=sys.stderr))
-        self._settle(has_everything=True)
+        self._settle(has_everything=has_everything)
         return own
 
     # ---- beginning
@@ -299,6 +300,17 @@ class ServedRun:
             self._own.close()
         return own, syncers
 
+    def _collect_snapshots(self, founder: Founder, status: RunStatus, show: Callable[[RunProgress], None]) -> bool:
+        """Return whether this machine has every snapshot that a member keeps. Otherwise the run stays awaited."""
+        if self._succession is None or not founder._keeps_snapshots():
+            return True
+        while True:
+            machines = self._machines(self._look(founder))
+            show(RunProgress(phase="collecting the kept snapshots", share=status.progress, machines=machines))
+            if (has_all := self._succession.collect_snapshots()) is not None:
+                return has_all
+            time.sleep(POLL_S)
+
     def _hand_over(self, founder: Founder) -> bool:
         """Return whether a member is the syncer of a run that trains. The report needs the first loss from here."""
         assert self._host is not None and self._succession is not None
@@ -341,7 +353,9 @@ class ServedRun:
             with self._host.folder.editing() as record:
                 copies = [each.copies[self._run] for each in record.members.values() if self._run in each.copies]
                 lacks_model = any(each.is_finished for each in copies)
-                record.settle(self._run, has_everything=is_only_elector and not lacks_model)
+                may_lack_snapshots = bool(copies) and founder._keeps_snapshots()
+                has_everything = is_only_elector and not (lacks_model or may_lack_snapshots)
+                record.settle(self._run, has_everything=has_everything)
                 for each in copies:
                     each.may_be_ahead &= not has_followed
 

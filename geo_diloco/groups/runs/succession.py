@@ -10,20 +10,23 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from geo_diloco.errors import GeoDilocoError, TransferError
 from geo_diloco.groups.folder import SHORT_ID, MemberRecord, MemberSighting
+from geo_diloco.groups.membership import KEPT_DAYS
 from geo_diloco.groups.runs.crew import GroupCrew
 from geo_diloco.groups.stakes import MUCH_WORK_S, missed_seconds
 from geo_diloco.monitoring.outlook import duration_text
 from geo_diloco.node.api.thread import NodeThread
 from geo_diloco.node.folder.credentials import folder_principal
+from geo_diloco.node.folder.finished import recorded_run_end
 from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.node.search import try_peer
 from geo_diloco.protocol.ballots import majority
 from geo_diloco.protocol.reasons import Why
 from geo_diloco.runtime.net.client import fetch_status, known_relays
 from geo_diloco.runtime.net.signing import signed_session
+from geo_diloco.runtime.storage.archive import Shortfall
 from geo_diloco.runtime.wire.group import MemberState, StandbyState
 from geo_diloco.runtime.wire.status import RunStatus, SyncerInfo
-from geo_diloco.runtime.wire.urls import url_from_address
+from geo_diloco.runtime.wire.urls import at_relays, relay_endpoints, url_from_address
 from geo_diloco.system import command_line
 
 if TYPE_CHECKING:
@@ -38,6 +41,13 @@ RECLAIM_S = 45.0
 """The shortest wait for a trusted member that is gone. Its restart takes less."""
 SETTLE_S = 10.0
 """How long a state that may pass by itself must last before the owner is told."""
+COLLECT_S = 120.0
+"""How long a finished run waits for the kept snapshots of a member that is online."""
+_UNCOLLECTED = {
+    Shortfall.SILENT: ("does not answer, and may have kept snapshots that this machine lacks", "once it is back"),
+    Shortfall.DOWNLOAD_FAILED: ("has kept snapshots whose download has failed", "to try again"),
+    Shortfall.NO_ROOM: ("has kept snapshots for which this machine has no room", "once you have made room"),
+}
 _TOO_FEW_MACHINES = (Why.NEEDS_THIRD_MACHINE.name, Why.NEEDS_SECOND_MACHINE.name)
 
 
@@ -67,6 +77,7 @@ class Succession:
         self._outlook: _Outlook | None = None
         self._outlook_since = 0.0
         self._report_attempts = 0
+        self._collecting_since = 0.0
 
     def close(self) -> None:
         try:
@@ -196,6 +207,8 @@ class Succession:
         facts = ", and ".join(f"{name} {why or 'is starting'}" for name, why in reasons)
         limit = "" if math.isinf(patience_s) else f" for {duration_text(patience_s)}"
         awaited = "the finished model" if crew.has_result else "the run's newest work"
+        if crew.has_result and recorded_run_end(RunDir(self._founder.run_dir)):
+            awaited = "the kept snapshots"
         ids = [key[:SHORT_ID] for key in holders]
         command = command_line(["geo-diloco", "group", "trust", self._group, *ids, "--revoke"])
         if not any(seen.is_online for _, seen in holders.values()):
@@ -215,6 +228,35 @@ class Succession:
         self._report_attempts += 1
         status = self.syncers_status(own, is_fresh=True)
         return status or (own if self._report_attempts >= REPORT_ATTEMPTS else None)
+
+    def collect_snapshots(self) -> bool | None:
+        """Copy the members' kept snapshots, and return whether this machine has them all. None means to ask again."""
+        self._collecting_since = self._collecting_since or time.monotonic()
+        is_patient = time.monotonic() - self._collecting_since < COLLECT_S
+        lacking = []
+        for member, seen in _holders(self._crew).values():
+            shortfall = self._copy_snapshots(member, seen)
+            may_pass = shortfall != Shortfall.NO_ROOM and self._can_serve(member, seen)
+            if shortfall is not None and may_pass and is_patient:
+                return None
+            if shortfall is not None:
+                lacking.append((member.name, shortfall))
+        again = command_line(["geo-diloco", "start", str(self._founder.run_dir)])
+        for name, shortfall in lacking:
+            problem, remedy = _UNCOLLECTED[shortfall]
+            self._say(f"warning: {name} {problem}. It keeps them for {KEPT_DAYS} days; {remedy}, run `{again}`")
+        return not lacking
+
+    def _copy_snapshots(self, member: MemberRecord, seen: MemberSighting) -> Shortfall | None:
+        """A standby may still keep a snapshot until it has completed the run."""
+        if not (seen.stands_by(self._crew.run) and seen.standby == StandbyState.COMPLETE):
+            return Shortfall.SILENT
+        known = filter(None, [member.copies[self._crew.run].address])
+        for address in at_relays(known, relay_endpoints(self._crew.contacts)):
+            shortfall = self._founder._copy_snapshots(url_from_address(address))
+            if shortfall != Shortfall.SILENT:
+                return shortfall
+        return Shortfall.SILENT
 
     def _can_serve(self, member: MemberRecord, seen: MemberSighting) -> bool:
         return member.is_trusted and self._crew.run in seen.kept and not self._crew.why_no_standby(member, seen)

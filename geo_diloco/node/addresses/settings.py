@@ -150,6 +150,11 @@ def check_can_found(source: Path | RunManifest, config: PeerConfig) -> None:
         raise missing_dht_error("starting a run without a group", alternative=alternative)
 
 
+def stored_max_disk(run_dir: RunDir) -> int:
+    """Return the limit that the folder's peer remembers, or 0."""
+    return peer_config_from({"max_disk": _stored_settings(run_dir).get("max_disk", 0)}).max_disk
+
+
 def _stored_settings(run_dir: RunDir) -> dict[str, object]:
     try:
         return dict(json.loads(run_dir.addresses.read_bytes()))

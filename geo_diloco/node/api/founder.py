@@ -26,6 +26,7 @@ from geo_diloco.node.roles.listening import ListeningLauncher, ListeningNode
 from geo_diloco.node.startup.found import FounderInfo, discard_if_never_founded, prepare_founder
 from geo_diloco.node.startup.relay import check_relay
 from geo_diloco.runtime.discovery.dht import load_library
+from geo_diloco.runtime.storage.archive import Shortfall
 
 __all__ = ["Founder", "FounderInfo", "ListeningPeer"]
 
@@ -212,6 +213,13 @@ class Founder(ListeningPeer):
         """Say whether the log is to explain why no syncer is elected, or leaves that to the caller."""
         others = set(self._ctx.log.explained_topics) - {"election"}
         self._ctx.log.explained_topics = others if explains else {*others, "election"}
+
+    def _keeps_snapshots(self) -> bool:
+        return self._thread.call(self._node.kept.is_used)
+
+    def _copy_snapshots(self, url: str) -> Shortfall | None:
+        """Copy the snapshots that another server keeps. Return None once this one has all of them."""
+        return self._thread.wait(self._node.kept.copy_from(url))
 
     def _leave_outages_to_caller(self) -> None:
         """Keep the log from saying that no relay answers."""

@@ -29,7 +29,10 @@ WRITE_BYTES_PER_S = 1_000_000
 """The archive's average write rate limit: one snapshot in 67 minutes at 1B parameters."""
 PERIOD_S = 600.0
 RESERVE_COPIES = 3
-"""The disk space that the archive leaves free for the run, in copies of the weights."""
+"""The disk space that the archive leaves free for the run, in copies of the weights.
+
+A model that is about to be replaced may use one of them.
+"""
 
 
 def archive_slots(manifest: RunManifest, layout: Layout, config: PeerConfig) -> int:
@@ -159,17 +162,9 @@ class Archiver:
         return sum(each.size for each in self._archive.records() if each.marks)
 
     def keep(self, record: ArchivedSnapshot, fragments: Iterable[Tensor]) -> None:
-        """Save weights that have marks. They take over the marks and the loss of a snapshot of the same commit.
-
-        Raises OSError.
-        """
+        """Save weights that have marks, as `SnapshotArchive.keep` does. Raises OSError."""
         with self._writing:
-            saved = next((each for each in self._archive.records() if each.commit == record.commit), record)
-            record = replace(saved, marks=tuple(sorted({*saved.marks, *record.marks})), tokens=record.tokens)
-            if record.blobs:
-                self._archive.write_record(record)
-            else:
-                self._archive.add(record, fragments)
+            self._archive.keep(record, fragments)
             self._prune(max(1, self._slots))
 
     def _offer(

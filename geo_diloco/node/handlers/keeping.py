@@ -2,6 +2,7 @@
 
 A *mark* is a count of merged tokens: `keep_at`, or a multiple of `keep_every`. A server that sees the run pass a mark
 saves its own weights, which costs no traffic. One that was away copies the snapshot of another server.
+The weights that a rollback replaces get a mark of their own, on the syncer.
 """
 
 from __future__ import annotations
@@ -16,20 +17,20 @@ from contextlib import suppress
 from dataclasses import replace
 
 import torch
-from pydantic import TypeAdapter
 from torch import Tensor
 
 from geo_diloco.common.observability import size_text
-from geo_diloco.errors import BlobError, RemoteProtocolError, TransferError
-from geo_diloco.manifest import Digest, EvalSpec
+from geo_diloco.errors import BlobError, DiskShortageError, RemoteProtocolError, TransferError
+from geo_diloco.manifest import EvalSpec
 from geo_diloco.node.context import NodeContext
+from geo_diloco.node.handlers.archive import RESERVE_COPIES
 from geo_diloco.node.handlers.evaluation import EvaluationHandler
 from geo_diloco.protocol.amendments import amended_at
 from geo_diloco.protocol.chain.ledger import Ledger
 from geo_diloco.protocol.messages import BlobRef, is_partly_restored
 from geo_diloco.runtime.driver import Driver
-from geo_diloco.runtime.net.client import Session, fetch_status
-from geo_diloco.runtime.storage.archive import ArchivedSnapshot, SnapshotArchive
+from geo_diloco.runtime.net.client import Session, fetch_kept, fetch_status
+from geo_diloco.runtime.storage.archive import ArchivedSnapshot, Shortfall, SnapshotArchive, list_to_json, new_mark
 from geo_diloco.runtime.storage.pieces import blob_ref
 from geo_diloco.runtime.transfer.sources import SourcePool
 from geo_diloco.runtime.wire.status import KeptInfo, RunStatus
@@ -41,8 +42,7 @@ COPY_EVERY_S = 60.0
 LAST_ATTEMPTS = 3
 ANSWER_S = 10.0
 LISTS_KEPT = 4
-LIST_BYTES_MAX = 64 << 20
-_LIST = TypeAdapter(list[ArchivedSnapshot])
+MAKE_ROOM = "free some disk space, raise --max-disk, or use `geo-diloco snapshots RUN --delete N`"
 
 
 def reached_marks(spec: EvalSpec, tokens: int) -> set[int]:
@@ -113,14 +113,15 @@ class KeepHandler:
 
     async def settle(self) -> None:
         """Complete the kept snapshots of a finished run, whose other servers may be about to leave."""
-        if not self._is_used():
+        if not self.is_used():
             return
         await self._save_due()
         for _ in range(LAST_ATTEMPTS):
-            if await self._copy_missed():
+            if Shortfall.DOWNLOAD_FAILED not in await self._copy_missed():
                 return
 
-    def _is_used(self) -> bool:
+    def is_used(self) -> bool:
+        """Whether the owner has ever asked for a kept snapshot."""
         core = self._driver.core
         spec = core.rules.evaluation
         was_amended = any({each.changes.keep_every, each.changes.keep_at} != {None} for each in core.ledger.amended)
@@ -158,6 +159,20 @@ class KeepHandler:
                 record = self._record(commit, tuple(sorted(marks)), tokens)
                 await asyncio.to_thread(self._store, record, map(thetas.pop, [0] * len(thetas)))
 
+    async def keep_current(self) -> str:
+        """Keep the weights that are about to be replaced, and say where. Raises DiskShortageError.
+
+        Weights that have diverged are of no use, and an interrupted rollback has kept its own already.
+        """
+        core = self._driver.core
+        if is_partly_restored(core.ledger.heads):
+            return ""
+        async with self._saving:
+            tokens = core.ledger.tokens_total()
+            due = reached_marks(core.rules.evaluation, tokens)
+            commit, thetas = await self._ctx.worker.begin(self._thetas)
+            return await asyncio.to_thread(self._store_replaced, commit, thetas, tokens, due)
+
     def _record(self, commit: int, marks: tuple[int, ...], tokens: int) -> ArchivedSnapshot:
         return ArchivedSnapshot(
             commit=commit,
@@ -184,14 +199,27 @@ class KeepHandler:
             log.note("kept", f"snapshot {record.commit} could not be kept: {exc}", level="warning", cause=exc)
         self._publish()
 
+    def _store_replaced(self, commit: int, thetas: list[Tensor], tokens: int, due: set[int]) -> str:
+        if not all(theta.isfinite().all() for theta in thetas):
+            return ""
+        if not any(each.commit == commit and each.marks for each in self._archive.records()):
+            record = self._record(commit, (new_mark(tokens, self._archive.used_marks() | due),), tokens)
+            problem = "the current weights must be kept first, and the syncer has no room for them"
+            if self._ctx.store.why_full(RESERVE_COPIES * record.size):
+                raise DiskShortageError(f"{problem} ({size_text(record.size)})", remedy=MAKE_ROOM)
+            try:
+                self._archiver.keep(record, thetas)
+            except OSError as exc:
+                raise DiskShortageError(f"{problem} ({exc})", remedy=MAKE_ROOM) from exc
+            self._publish()
+        return f"the weights that the rollback replaces are kept as snapshot {commit}"
+
     def _has_room(self, record: ArchivedSnapshot) -> bool:
         if self._archiver.can_keep():
             return True
         self._refused = max(record.marks)
-        text = (
-            f"no more snapshots are kept here, since they may take {size_text(self._archiver.keep_limit())}; free "
-            "some disk space, raise --max-disk, or use `geo-diloco snapshots RUN --delete N`"
-        )
+        limit = size_text(self._archiver.keep_limit())
+        text = f"no more snapshots are kept here, since they may take {limit}; {MAKE_ROOM}"
         self._ctx.log.note("kept", text, level="warning", cause="disk_full")
         return False
 
@@ -199,11 +227,11 @@ class KeepHandler:
         """Read the archive, and offer its kept snapshots and their list as blobs."""
         with self._publishing:
             kept = [each for each in self._archive.records() if each.marks]
-            self._held = self._archive.deleted_marks().union(*(each.marks for each in kept))
+            self._held = self._archive.used_marks()
             self._ctx.assets.blobs.files = {
                 blob.digest: self._archive.path(each, p) for each in kept for p, blob in enumerate(each.blobs)
             }
-            listing = self._listings.add(_LIST.dump_json(kept))
+            listing = self._listings.add(list_to_json(kept))
             self._info = KeptInfo(
                 count=len(kept),
                 size=sum(each.size for each in kept),
@@ -218,7 +246,7 @@ class KeepHandler:
     async def copy_periodically(self) -> None:
         """Also look whenever the syncer changes, as when this server has come back."""
         core = self._driver.core
-        await self._driver.wait_until(self._is_used)
+        await self._driver.wait_until(self.is_used)
         while True:
             term = core.ledger.term
             await self._copy_missed()
@@ -226,20 +254,26 @@ class KeepHandler:
                 async with asyncio.timeout(COPY_EVERY_S):
                     await self._driver.wait_until(lambda: core.ledger.term != term)  # noqa: B023
 
-    async def _copy_missed(self) -> bool:
-        """Return False if a download has failed."""
-        is_complete = True
+    async def _copy_missed(self) -> set[Shortfall]:
+        return {shortfall for url in self._other_servers() if (shortfall := await self.copy_from(url))}
+
+    async def copy_from(self, url: str) -> Shortfall | None:
+        """Copy the snapshots that another server keeps. Return None once this one has all of them."""
         async with self._copying:
             await asyncio.to_thread(self._publish)
-            for url in self._other_servers():
-                try:
-                    for record in await self._kept_at(url):
-                        await self._copy(url, record)
-                except (TransferError, RemoteProtocolError, BlobError) as exc:
-                    text = f"a kept snapshot was not copied from another server: {exc}"
-                    self._ctx.log.note("kept", text, level="warning", cause=exc)
-                    is_complete = False
-        return is_complete
+            try:
+                async with asyncio.timeout(ANSWER_S):
+                    info = RunStatus.parse(await fetch_status(self._session, url)).kept
+            except (TimeoutError, TransferError, RemoteProtocolError):
+                return Shortfall.SILENT
+            try:
+                records = await fetch_kept(self._session, url, info)
+                are_here = [await self._copy(url, record) for record in records]
+            except (TransferError, RemoteProtocolError, BlobError) as exc:
+                text = f"a kept snapshot was not copied from another server: {exc}"
+                self._ctx.log.note("kept", text, level="warning", cause=exc)
+                return Shortfall.DOWNLOAD_FAILED
+        return None if all(are_here) else Shortfall.NO_ROOM
 
     def _other_servers(self) -> list[str]:
         ledger = self._driver.core.ledger
@@ -248,42 +282,26 @@ class KeepHandler:
             peers.add(ledger.opened.syncer)
         return [url for peer in sorted(peers - {self._ctx.identity.peer_id}) if (url := self._sources.url_of(peer))]
 
-    async def _kept_at(self, url: str) -> list[ArchivedSnapshot]:
-        """A server that does not answer has none."""
-        try:
-            async with asyncio.timeout(ANSWER_S):
-                info = RunStatus.parse(await fetch_status(self._session, url)).kept
-        except (TimeoutError, TransferError):
-            return []
-        if info is None or not info.count or not 0 < info.list_size <= LIST_BYTES_MAX:
-            return []
-        ref = BlobRef(Digest(info.list_digest), info.list_size)
-        await self._sources.blob_from(url, ref)
-        try:
-            return _LIST.validate_json(await asyncio.to_thread(self._ctx.store.get, ref))
-        except ValueError as exc:
-            raise RemoteProtocolError("its list of kept snapshots is malformed") from exc
-        finally:
-            self._ctx.store.delete(ref)
-
-    async def _copy(self, url: str, record: ArchivedSnapshot) -> None:
+    async def _copy(self, url: str, record: ArchivedSnapshot) -> bool:
+        """Return False if there is no room for a snapshot that this server lacks."""
         ledger = self._driver.core.ledger
         spec = self._driver.core.rules.evaluation
         async with self._saving:
             will_save = reached_marks(spec, ledger.tokens_total()) - self._passed
             marks = {mark for mark in record.marks if 0 < mark <= ledger.tokens_total()} - self._held - will_save
         if not marks or record.commit > ledger.num_commits:
-            return
+            return True
         self._check(record)
         own = replace(self._record(record.commit, tuple(sorted(marks)), record.tokens or 0), saved_at=record.saved_at)
         if not await asyncio.to_thread(self._has_room, own):
-            return
+            return False
         for blob in record.blobs:
             await self._sources.blob_from(url, blob)
         await asyncio.to_thread(self._store, own, map(self._downloaded, record.blobs))
         for blob in record.blobs:
             if blob.digest not in self._ctx.snapshots.named:
                 self._ctx.store.delete(blob)
+        return marks <= self._held
 
     def _check(self, record: ArchivedSnapshot) -> None:
         layout = self._ctx.layout

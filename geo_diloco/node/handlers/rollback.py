@@ -58,8 +58,14 @@ class RollbackHandler:
     """Watches the held-out loss and performs rollbacks. Runs on the event loop of a founder or standby."""
 
     def __init__(
-        self, ctx: NodeContext, driver: Driver, put_update: Callable[[bytes], BlobRef], has_diverged: Callable[[], bool]
+        self,
+        ctx: NodeContext,
+        driver: Driver,
+        put_update: Callable[[bytes], BlobRef],
+        has_diverged: Callable[[], bool],
+        keep_current: Callable[[], Awaitable[str]],
     ) -> None:
+        self._keep_current = keep_current
         self._ctx, self._driver = ctx, driver
         self._put_update, self._has_diverged = put_update, has_diverged
         self._archive = SnapshotArchive(ctx.run_dir.snapshots)
@@ -235,6 +241,9 @@ class RollbackHandler:
             self._is_busy = False
 
     async def _prepare_archived(self, record: ArchivedSnapshot) -> RollbackAsked:
+        if kept := await self._keep_current():
+            self._ctx.log.forget("kept")
+            self._ctx.log.note("kept", kept)
         thetas = (self._archive.read(record, p) for p in range(len(record.digests)))
         return await asyncio.to_thread(self._store_updates, record.commit, thetas)
 

@@ -214,8 +214,10 @@ class ListeningNode(Node):
         self._has_started = False
         driver = self.driver
         self.syncer = SyncerHandler(ctx, driver, self.links, endpoints.counters, endpoints.sealed, self.sources)
-        self.rollback = RollbackHandler(ctx, driver, self.syncer.put_update, lambda: evaluation.has_diverged)
         self.kept = KeepHandler(ctx, driver, evaluation, self.sources, transfers.session)
+        self.rollback = RollbackHandler(
+            ctx, driver, self.syncer.put_update, lambda: evaluation.has_diverged, self.kept.keep_current
+        )
         self.backups: BackupScheduler | None = None
         if ctx.config.backup:
             self.backups = BackupScheduler(ctx, self.core, self.keeper, self.compactor, self.locator)

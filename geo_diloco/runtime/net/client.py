@@ -25,6 +25,7 @@ from geo_diloco.common.description import DESCRIPTION_BYTES_MAX, Description, de
 from geo_diloco.common.proxies import ConnectError
 from geo_diloco.errors import RefusedError, RemoteProtocolError, TransferError
 from geo_diloco.manifest import Digest, PeerId, RunId, run_id_from_bytes
+from geo_diloco.protocol.messages import BlobRef
 from geo_diloco.runtime.discovery.contacts import CONTACTS_BYTES_MAX, Contacts, contacts_from_json
 from geo_diloco.runtime.net.connector import (
     STALLED_REMEDY,
@@ -38,11 +39,13 @@ from geo_diloco.runtime.net.connector import (
 from geo_diloco.runtime.net.relay import RelayRefusedError
 from geo_diloco.runtime.net.relay_choice import KnownRelays
 from geo_diloco.runtime.net.sockets import READ_BYTES, bytes_acked, socket_factory
+from geo_diloco.runtime.storage.archive import LIST_BYTES_MAX, ArchivedSnapshot, list_from_json
+from geo_diloco.runtime.storage.pieces import PIECE_BYTES, blob_ref, num_pieces
 from geo_diloco.runtime.wire.group import CHECK_IN_PATH, MESSAGE_BYTES_MAX
 from geo_diloco.runtime.wire.relay_list import RELAY_LIST_BYTES_MAX
 from geo_diloco.runtime.wire.releases import THIS_RELEASE
 from geo_diloco.runtime.wire.signed import LINE_BYTES_MAX, Signed
-from geo_diloco.runtime.wire.status import RunStatus
+from geo_diloco.runtime.wire.status import KeptInfo, RunStatus
 from geo_diloco.runtime.wire.urls import address_from_url, is_private
 from geo_diloco.system import network
 
@@ -525,6 +528,20 @@ async def fetch_contacts(session: Session, base_url: str, *, counters: ByteCount
     """Fetch the unverified addresses that a peer knows, including its own."""
     body = await _get_body(session, f"{base_url}/v1/contacts", bytes_max=CONTACTS_BYTES_MAX, counters=counters)
     return contacts_from_json(body)
+
+
+async def fetch_kept(session: Session, base_url: str, info: KeptInfo | None) -> list[ArchivedSnapshot]:
+    """Fetch the list of kept snapshots that a server's status names. Raises TransferError or RemoteProtocolError."""
+    if info is None or not info.count:
+        return []
+    ref = BlobRef(Digest(info.list_digest), info.list_size)
+    if not (ref.digest.isalnum() and 0 < ref.size <= LIST_BYTES_MAX):
+        raise RemoteProtocolError("its status names no valid list of kept snapshots")
+    urls = (f"{base_url}/v1/blobs/{ref.digest}/{piece}" for piece in range(num_pieces(ref.size)))
+    body = b"".join([await _get_body(session, url, bytes_max=PIECE_BYTES, counters=None) for url in urls])
+    if blob_ref(body) != ref:
+        raise RemoteProtocolError("its list of kept snapshots is not the one that its status names")
+    return list_from_json(body)
 
 
 async def read_small(session: Session, url: str) -> int:

@@ -8,16 +8,17 @@ For the same reason the archive keeps its own list of the run's rollbacks.
 from __future__ import annotations
 
 import shutil
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from enum import Enum, auto
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from pydantic import TypeAdapter
 
 from geo_diloco import system
-from geo_diloco.errors import ConfigError, RunDirError
+from geo_diloco.errors import ConfigError, RemoteProtocolError, RunDirError
 from geo_diloco.manifest import Digest
 from geo_diloco.protocol.messages import BlobRef, Entry
 from geo_diloco.runtime.storage.disk import atomic_write
@@ -32,6 +33,7 @@ ROLLBACKS_FILE = "rollbacks.json"
 DELETED_FOLDER = "deleted"
 """Has an empty file for each mark whose snapshot the user has deleted, so that it is not copied again."""
 KEPT_MAX = 1000
+LIST_BYTES_MAX = 64 << 20
 CANCEL_ROLLBACK = "cancel"
 """In a rollback order, stands for the current weights instead of a snapshot's number."""
 
@@ -65,8 +67,35 @@ class ArchivedSnapshot:
         return 4 * sum(self.num_elements)
 
 
+class Shortfall(Enum):
+    """Why a server may lack a snapshot that another one keeps."""
+
+    SILENT = auto()
+    DOWNLOAD_FAILED = auto()
+    NO_ROOM = auto()
+
+
 _RECORD = TypeAdapter(ArchivedSnapshot)
+_LIST = TypeAdapter(list[ArchivedSnapshot])
 _ROLLBACKS = TypeAdapter(list[Rollback])
+
+
+def list_to_json(snapshots: list[ArchivedSnapshot]) -> bytes:
+    return _LIST.dump_json(snapshots)
+
+
+def list_from_json(data: bytes) -> list[ArchivedSnapshot]:
+    """Parse another server's list of kept snapshots. Raises RemoteProtocolError."""
+    try:
+        return _LIST.validate_json(data)
+    except ValueError as exc:
+        raise RemoteProtocolError("its list of kept snapshots is malformed") from exc
+
+
+def new_mark(tokens: int, used: Collection[int]) -> int:
+    """Return a mark for weights with so many tokens. After a rollback or a refusal, the same tokens need another."""
+    tokens = max(1, tokens)
+    return next((mark for mark in range(tokens, 0, -1) if mark not in used), tokens)
 
 
 def _comparable(snapshots: Sequence[ArchivedSnapshot]) -> list[ArchivedSnapshot]:
@@ -151,6 +180,10 @@ class SnapshotArchive:
     def deleted_marks(self) -> set[int]:
         return {int(each.name) for each in self.root.glob(f"{DELETED_FOLDER}/*") if each.name.isdecimal()}
 
+    def used_marks(self) -> set[int]:
+        """Return the marks whose snapshots are here, or that the user has deleted."""
+        return self.deleted_marks().union(*(each.marks for each in self.records()))
+
     def delete(self, record: ArchivedSnapshot) -> None:
         """Delete a snapshot for good. Raises OSError."""
         (self.root / DELETED_FOLDER).mkdir(exist_ok=True)
@@ -177,11 +210,12 @@ class SnapshotArchive:
         raise RunDirError(f"{path} is damaged or was just deleted; choose again from `geo-diloco snapshots`")
 
     def add(self, record: ArchivedSnapshot, fragments: Iterable[Tensor]) -> None:
-        """Write a snapshot, one fragment at a time. Raises OSError, and then leaves nothing of it."""
+        """Write a snapshot, one fragment at a time. Raises OSError, and then leaves only what was there."""
         from geo_diloco.numerics.fragments import fragment_digest
 
         folder, digests = self.root / str(record.commit), []
         blobs = []
+        is_new = not (folder / RECORD_FILE).exists()
         folder.mkdir(parents=True, exist_ok=True)
         try:
             for p, theta in enumerate(fragments):
@@ -193,8 +227,21 @@ class SnapshotArchive:
             self.write_record(replace(record, digests=tuple(digests), blobs=tuple(blobs)))
             system.sync_folder(self.root)
         except BaseException:
-            shutil.rmtree(folder, ignore_errors=True)
+            if is_new:
+                shutil.rmtree(folder, ignore_errors=True)
             raise
+
+    def keep(self, record: ArchivedSnapshot, fragments: Iterable[Tensor]) -> None:
+        """Save weights that have marks. They take over the marks and the loss of a snapshot of the same commit.
+
+        Raises OSError.
+        """
+        saved = next((each for each in self.records() if each.commit == record.commit), record)
+        record = replace(saved, marks=tuple(sorted({*saved.marks, *record.marks})), tokens=record.tokens)
+        if record.blobs:
+            self.write_record(record)
+        else:
+            self.add(record, fragments)
 
     def write_record(self, record: ArchivedSnapshot) -> None:
         """Store the record of weights that are in the archive. Raises OSError."""

@@ -7,8 +7,8 @@ import json
 import os
 import re
 import shutil
-from collections.abc import Callable, Sequence
-from contextlib import ExitStack, suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import astuple, replace
 from functools import partial
 from pathlib import Path
@@ -192,6 +192,21 @@ def add_results(root: Path, to: Path, log: EventLog) -> None:
 def newest_weights(root: Path) -> StoredWeights:
     """Raises RunDirError."""
     return max(_weights_in_folder(root), key=_rank)
+
+
+@contextmanager
+def final_model(folder: RunDir) -> Iterator[nn.Module]:
+    """Load the trained weights with which the run in this folder has finished. Raises RunDirError."""
+    final = [each for each in stored_weights(folder) if each.is_final]
+    if not final:
+        raise RunDirError(
+            f"{folder.root} lacks the run's last updates, and so the finished model",
+            remedy=f"fetch them with `geo-diloco start {system.quote(str(folder.root))}` while a standby is running",
+        )
+    with ExitStack() as stack:
+        make_room = partial(_use_files_if_needed, stack, folder.root, stderr_log(None, level="warning"))
+        model, _ = _load_newest(lambda: final, partial(_load, merge=False, make_room=make_room))
+        yield model
 
 
 def _candidates(

@@ -47,13 +47,14 @@ class _Plan(NamedTuple):
     extension: Extension
     stop: StopSpec
     warnings: Sequence[str]
+    ledger: Ledger
 
 
 def extend(run_dir: Path | str, settings: Sequence[str], *, confirm: Callable[[str], bool] | None = None) -> StopSpec:
     """Reopen a finished run with a higher limit, so that `found` or `geo-diloco start` continues it.
 
-    If the founder is still running, it is asked to leave first. A run that ended with a cooldown goes on from the
-    snapshot that was kept before it, at the full rate. Its cooled model is kept as a snapshot too.
+    If the founder is still running, it is asked to leave first. The finished model is kept as a snapshot. A run that
+    ended with a cooldown goes on from the snapshot that was kept before it, at the full rate.
 
     Args:
         run_dir: The founder's folder.
@@ -70,8 +71,11 @@ def extend(run_dir: Path | str, settings: Sequence[str], *, confirm: Callable[[s
     Raises:
         ConfigError: The run is not finished, a setting can't be amended, no limit is raised, or `confirm` declined.
         ManifestError: A value is not allowed for this run.
+        ResourceError: There is no room to keep the finished model, and it has not been exported on this machine.
         RunDirError: The folder is not the founder's, is damaged, or is still in use.
     """
+    from geo_diloco.tools.admin.final_model import secure_final_model
+
     folder = RunDir(Path(run_dir))
     manifest, quoted = read_manifest(folder), system.quote(str(folder.root))
     if not folder.key.exists():
@@ -93,6 +97,7 @@ def extend(run_dir: Path | str, settings: Sequence[str], *, confirm: Callable[[s
     held = hold(folder.root)
     try:
         plan = _plan(folder, manifest, settings)
+        secure_final_model(folder, plan.ledger)
         with disk_failures(folder.root):
             write_extension(folder, plan.extension)
     finally:
@@ -156,11 +161,11 @@ def _plan(folder: RunDir, manifest: RunManifest, settings: Sequence[str]) -> _Pl
     share = max((used[name] / limit for name in used if (limit := getattr(stop, name))), default=0.0)
     first_share = ledger.leases.frontier if changes.weights else 0
     extension = Extension(newest_number(ledger.amended) + 1, changes, Stretch(progress=share, share=share), first_share)
-    return _Plan(extension, stop, warnings)
+    return _Plan(extension, stop, warnings, ledger)
 
 
 def _before_cooldown(changes: Changes, folder: RunDir, rules: RunRules, ledger: Ledger) -> Proposal:
-    """Add the end of the cooldown and the return to its snapshot. The cooled model is kept, unless `keep_at` is set."""
+    """Add the end of the cooldown and the return to its snapshot. By default, standbys keep the cooled model too."""
     changes = replace(changes, cooldown_from=0, keep_at=changes.keep_at or ledger.tokens_total())
     snapshot = SnapshotArchive(folder.snapshots).kept_for(rules.cooldown.cooldown_from)
     if snapshot is not None:

@@ -5,19 +5,17 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable, Sequence
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 
-from geo_diloco.errors import ConfigError, TransferError
+from geo_diloco.errors import ConfigError, ResourceError, SlowError, TransferError
 from geo_diloco.manifest import RunManifest
-from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.node.search import POLL_S
 from geo_diloco.protocol.amendments import AMENDABLE, Changes
-from geo_diloco.runtime.storage.archive import SnapshotArchive
-from geo_diloco.runtime.wire.status import RunStatus
-from geo_diloco.tools.admin.amend import DURABLE_S, Proposal, recorded_end, send_amendment
+from geo_diloco.runtime.wire.status import RuleInfo, RunStatus
+from geo_diloco.tools.admin.amend import DURABLE_S, Proposal, Propose, recorded_end, send_amendment
 from geo_diloco.tools.admin.owner import OwnedRun, load_owned_run, open_finder
-from geo_diloco.tools.admin.snapshots import unused_mark
+from geo_diloco.tools.admin.snapshots import syncers_status, unused_mark, wait_kept_anywhere
 
 
 class _AlreadyFinished(Exception):
@@ -35,13 +33,16 @@ def finish(
 ) -> str:
     """End a run with its closing round, and describe the outcome. The arguments and errors are those of `amend`.
 
-    First, the learning rate falls to zero over `cooldown` tokens. With `wait`, return only once the run is finished.
+    First, the learning rate falls to zero over `cooldown` tokens. That begins only once a server has kept the current
+    weights, and raises ResourceError if none has room. With `wait`, return only once the run is finished.
     """
     run = load_owned_run(where, key, contacts)
     try:
         if recorded_end(run):
             raise _AlreadyFinished
-        done = send_amendment(run, partial(_propose_end, run, cooldown), wait=True, limit_s=None, confirm=confirm)
+        send = partial(send_amendment, run, wait=True, limit_s=None, confirm=cache(confirm))
+        mark = _keep_before_cooldown(run, send) if cooldown else 0
+        done = send(partial(_propose_end, cooldown, mark))
     except _AlreadyFinished:
         return "the run is already finished"
     if wait:
@@ -50,12 +51,45 @@ def finish(
     if not cooldown:
         return "the run ends once the learners' last work is merged: see `geo-diloco status`"
     return (
-        f"the learning rate now falls to zero, and the run ends after {done['rules']['tokens']['value']:,} tokens. The "
-        "servers keep a snapshot from before the cooldown, from which `geo-diloco extend` can go on"
+        f"the learning rate now falls to zero, and the run ends after {done['rules']['tokens']['value']:,} tokens. "
+        "`geo-diloco extend` can go on from the snapshot from before the cooldown"
     )
 
 
-def _propose_end(run: OwnedRun, cooldown: int, status: RunStatus, manifest: RunManifest) -> Proposal:
+def _keep_before_cooldown(run: OwnedRun, send: Callable[[Propose], object]) -> int:
+    """Have the servers keep the current weights, and return the mark of that snapshot."""
+    status = asyncio.run(syncers_status(run))
+    if cooling_from := status.rules.get("cooldown_from", RuleInfo(value=0)).value:
+        return int(cooling_from)
+    mark = unused_mark(run, status)
+    send(partial(_propose_keeping, mark))
+    if status.tokens_total:  # otherwise there is nothing to lose yet
+        try:
+            wait_kept_anywhere(run, mark)
+        except (ResourceError, SlowError) as error:
+            raise type(error)(f"the cooldown has not begun, because {error.problem}", remedy=error.remedy) from error
+    return mark
+
+
+def _propose_keeping(mark: int, status: RunStatus, manifest: RunManifest) -> Proposal:
+    _check_can_end(status)
+    _check_can_cool(status, manifest)
+    return Proposal(Changes(keep_at=mark))
+
+
+def _propose_end(cooldown: int, mark: int, status: RunStatus, manifest: RunManifest) -> Proposal:
+    _check_can_end(status)
+    if not cooldown:
+        return Proposal(Changes(tokens=max(1, status.tokens_total)))
+    _check_can_cool(status, manifest)
+    end = status.tokens_total + cooldown
+    if status.rules["cooldown_from"].value:  # it goes on from the current rate, and its snapshot stays
+        return Proposal(Changes(tokens=end))
+    rate = float(status.rules["learning_rate"].value)  # no plan may change it any more
+    return Proposal(Changes(tokens=end, minutes=0.0, commits=0, learning_rate=rate, cooldown_from=mark))
+
+
+def _check_can_end(status: RunStatus) -> None:
     if status.finished:
         raise _AlreadyFinished
     if not status.tokens_total and not any(each.connected for each in status.learners):
@@ -63,17 +97,6 @@ def _propose_end(run: OwnedRun, cooldown: int, status: RunStatus, manifest: RunM
             "the run has no learners and has merged no work, so there is nothing to finish",
             remedy="stop its founder with `geo-diloco leave RUN_DIR`",
         )
-    if not cooldown:
-        return Proposal(Changes(tokens=max(1, status.tokens_total)))
-    _check_can_cool(status, manifest)
-    end = status.tokens_total + cooldown
-    if status.rules["cooldown_from"].value:  # it goes on from the current rate, and its snapshot stays
-        return Proposal(Changes(tokens=end))
-    mark = max(1, status.tokens_total)
-    if run.folder is not None:
-        mark = unused_mark(SnapshotArchive(RunDir(run.folder).snapshots), status)
-    rate = float(status.rules["learning_rate"].value)  # no plan may change it any more
-    return Proposal(Changes(tokens=end, minutes=0.0, commits=0, learning_rate=rate, keep_at=mark, cooldown_from=mark))
 
 
 def _check_can_cool(status: RunStatus, manifest: RunManifest) -> None:

@@ -35,6 +35,7 @@ POLL_S = 0.5
 ANSWER_S = 10.0
 HANDOVER_S = 90.0
 CANCEL_SINCE = "0.2.0"
+KEEPS_REPLACED_SINCE = "0.15.0"
 ORDER_ATTEMPTS = 3
 """How often to order a rollback, because a better snapshot may replace the best one before the syncer has read it."""
 
@@ -50,7 +51,7 @@ def rollback(
     """Continue a run from an earlier snapshot, discarding all training since then.
 
     The peer that holds the snapshot becomes the syncer. The call returns once a majority of the electors has stored the
-    restored weights.
+    restored weights. That peer first keeps the current weights as a snapshot, unless they are not finite.
 
     Args:
         run_dir: The folder of a running founder or standby.
@@ -67,7 +68,8 @@ def rollback(
         RunDirError: The folder has no snapshots, or its peer does not answer.
         DirectoryError: No syncer was found.
         SlowError: The folder's peer did not become the syncer in time.
-        RefusedError: The syncer refused the rollback, must upgrade, or was replaced before completing it.
+        RefusedError: The syncer refused the rollback, has no room for the current weights, must upgrade, or was
+            replaced before completing it.
     """
     folder = serving_folder(Path(run_dir))
     manifest = read_manifest(folder)
@@ -92,7 +94,7 @@ def rollback(
         name += ", or to a better one that is saved before you answer"
     pause = "Merging pauses while the standbys and learners download that model."
     status = _live_status(folder, run, record)
-    plan = f"{_position(status)}The model goes back to {name}. All training since then is discarded. {pause}"
+    plan = f"{_position(status)}The model goes back to {name}. {_fate_of_current(status)} {pause}"
     if not confirm(plan + _files_line(status)):
         return "nothing is rolled back"
     record = asyncio.run(_roll_back(run, peer, lambda: folder_archive(folder).find(snapshot)))
@@ -103,6 +105,12 @@ def _describe(record: ArchivedSnapshot, script: ScriptSpec | None) -> str:
     if record.loss is None:
         return f"snapshot {record.commit}"
     return f"snapshot {record.commit} ({selected_metric(script) or 'held-out loss'} {signed(script, record.loss):.4f})"
+
+
+def _fate_of_current(status: RunStatus | None) -> str:
+    if status is None or is_before(status.version or FIRST_VERSION, KEEPS_REPLACED_SINCE):
+        return "All training since then is discarded."
+    return "All training since then is discarded. The current weights are first kept as a snapshot, if they are finite."
 
 
 def _live_status(folder: RunDir, run: OwnedRun, record: ArchivedSnapshot) -> RunStatus | None:

@@ -5,24 +5,28 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 from geo_diloco.common.observability import size_text
-from geo_diloco.errors import ConfigError, ResourceError, SlowError
+from geo_diloco.errors import ConfigError, RemoteProtocolError, ResourceError, SlowError, TransferError
 from geo_diloco.manifest import ScriptSpec
 from geo_diloco.node.folder.finished import ended_status
 from geo_diloco.node.folder.rundir import RunDir, disk_failures, is_held, read_manifest, serving_folder
 from geo_diloco.node.search import POLL_S
 from geo_diloco.protocol.metrics import selected_metric, signed
-from geo_diloco.runtime.storage.archive import SnapshotArchive, best_snapshot
+from geo_diloco.runtime.net.client import fetch_kept
+from geo_diloco.runtime.storage.archive import SnapshotArchive, best_snapshot, new_mark
 from geo_diloco.runtime.wire.status import KeptInfo, RunStatus
 from geo_diloco.tools.admin.amend import amend
 from geo_diloco.tools.admin.owner import OwnedRun, load_owned_run, open_finder, running_status, wait_syncer
 from geo_diloco.tools.admin.stopped import folder_archive
 
 KEEP_S = 600.0
-"""How long to wait for the folder's peer to write the snapshot."""
+"""How long to wait for a server to write the snapshot."""
+AFTER_REFUSAL_S = 30.0
+"""How long to wait for the other servers, once one has had no room for it."""
 
 
 def list_snapshots(run_dir: Path | str) -> list[dict[str, Any]]:
@@ -74,7 +78,7 @@ def keep_snapshot(run_dir: Path, *, key: Path | None, confirm: Callable[[str], b
     """Make every server keep the current weights, and describe the outcome. The errors are those of `amend`."""
     folder = serving_folder(run_dir)
     run = load_owned_run(str(run_dir), key)
-    status = ended_status(run.run, [folder]) or asyncio.run(_syncers_status(run))
+    status = ended_status(run.run, [folder]) or asyncio.run(syncers_status(run))
     if status.finished:
         raise ConfigError(
             "the run is finished, so its snapshots stay as they are",
@@ -89,23 +93,63 @@ def keep_snapshot(run_dir: Path, *, key: Path | None, confirm: Callable[[str], b
             remedy="use `geo-diloco amend RUN --set keep_at=0`, keep this one, and then set keep_at again",
         )
     archive = SnapshotArchive(folder.snapshots)
-    mark = unused_mark(archive, status)
+    mark = unused_mark(run, status)
     amend(str(run_dir), [f"keep_at={mark}"], key=key, confirm=confirm)
     return _wait_kept(folder, archive, mark)
 
 
-async def _syncers_status(run: OwnedRun) -> RunStatus:
+async def syncers_status(run: OwnedRun) -> RunStatus:
     async with open_finder(run) as finder:
         return (await wait_syncer(finder)).status
 
 
-def unused_mark(archive: SnapshotArchive, status: RunStatus) -> int:
-    """Return a `keep_at` that is due now. After a rollback or a refusal, the same tokens need a second one."""
-    used = archive.deleted_marks().union(*(each.marks for each in archive.records()))
+def unused_mark(run: OwnedRun, status: RunStatus) -> int:
+    """Return a `keep_at` that is due now, and that no server has used."""
+    used = {mark for marks, _ in asyncio.run(_ask_servers(run)) for mark in marks}
+    if run.folder is not None:
+        used |= SnapshotArchive(RunDir(run.folder).snapshots).used_marks()
     if in_force := status.rules.get("keep_at"):
         used.add(int(in_force.value))
-    tokens = max(1, status.tokens_total)
-    return next((mark for mark in range(tokens, 0, -1) if mark not in used), tokens)
+    return new_mark(status.tokens_total, used)
+
+
+async def _ask_servers(run: OwnedRun) -> list[tuple[set[int], KeptInfo]]:
+    """Return the marks of each server that answers, and what its status says of them."""
+    found = []
+    async with open_finder(run) as finder:
+        await wait_syncer(finder)
+        for server in await finder.answers():
+            info = server.status.kept or KeptInfo()
+            records = []
+            with suppress(TransferError, RemoteProtocolError):
+                records = await fetch_kept(finder.session, server.url, info)
+            found.append(({mark for each in records for mark in each.marks}, info))
+    return found
+
+
+def wait_kept_anywhere(run: OwnedRun, mark: int) -> None:
+    """Return once a server has the snapshot of this mark. Raises ResourceError or SlowError."""
+    deadline = time.monotonic() + KEEP_S
+    while True:
+        servers = asyncio.run(_ask_servers(run))
+        if any(mark in marks for marks, _ in servers):
+            return
+        refusals = [info for _, info in servers if info.refused == mark]
+        is_late = time.monotonic() > deadline
+        if refusals and (is_late or len(refusals) == len(servers)):
+            raise _refusal("no server kept a snapshot of the current weights", refusals[0])
+        if is_late:
+            raise SlowError("no server has written a snapshot of the current weights yet", remedy="try again later")
+        if refusals:
+            deadline = min(deadline, time.monotonic() + AFTER_REFUSAL_S)
+        time.sleep(POLL_S)
+
+
+def _refusal(problem: str, usage: KeptInfo) -> ResourceError:
+    return ResourceError(
+        f"{problem}: kept ones take {size_text(usage.size)} of the {size_text(usage.limit)} that they may",
+        remedy="free some disk space, raise the server's --max-disk, or use `geo-diloco snapshots RUN --delete N`",
+    )
 
 
 def _wait_kept(folder: RunDir, archive: SnapshotArchive, mark: int) -> str:
@@ -115,11 +159,7 @@ def _wait_kept(folder: RunDir, archive: SnapshotArchive, mark: int) -> str:
             return "the running servers keep a snapshot; this folder's peer copies it when it runs again"
         usage = kept_usage(folder.root)
         if usage is not None and usage.refused == mark:
-            raise ResourceError(
-                f"this server did not keep the snapshot: kept ones take {size_text(usage.size)} of the "
-                f"{size_text(usage.limit)} that they may",
-                remedy="free some disk space, raise its --max-disk, or use `geo-diloco snapshots RUN --delete N`",
-            )
+            raise _refusal("this server did not keep the snapshot", usage)
         if time.monotonic() > deadline:
             raise SlowError("this folder's peer has not written the snapshot yet; see `geo-diloco snapshots` later")
         time.sleep(POLL_S)

@@ -14,6 +14,7 @@ from geo_diloco.groups.folder import GroupAddress, GroupRecord, MemberRecord, Me
 from geo_diloco.groups.runs import succession
 from geo_diloco.groups.runs.crew import GroupCrew
 from geo_diloco.groups.runs.succession import RECLAIM_S, check_has_model, patience
+from geo_diloco.runtime.storage.archive import Shortfall
 from geo_diloco.runtime.wire.group import AWAITED_MAX, StandbyState
 
 RUN = "1" * 40
@@ -157,3 +158,34 @@ def test_an_owner_without_a_relay_neither_takes_the_run_back_nor_advises_to_revo
             crew._host.is_cut_off = now < 500
             owner.reclaim_if_lost(has_syncer=False)
             assert bool(said) == (now >= 505)
+
+
+def collection_from(*members, shortfall=None):
+    """Return what `collect_snapshots` decides and says, if every copy ends with this shortfall."""
+    said = []
+    deciding = object.__new__(succession.Succession)
+    deciding._founder = Mock(run_dir="founder", **{"_copy_snapshots.return_value": shortfall})
+    deciding._crew = crew_of(*members)
+    deciding._say = said.append
+    deciding._collecting_since = 0.0
+    return deciding.collect_snapshots(), " ".join(said)
+
+
+COMPLETE = online(standby=StandbyState.COMPLETE, kept={RUN: True})
+
+
+def test_a_collection_is_complete_once_every_holder_has_been_copied():
+    assert collection_from((ADA, COMPLETE), (BOB, OFFLINE)) == (True, "")
+
+
+def test_a_holder_that_is_offline_keeps_the_run_awaited():
+    has_all, said = collection_from((ADA, COMPLETE), (ADA.model_copy(update={"name": "cy"}), OFFLINE))
+    assert has_all is False
+    assert "cy does not answer" in said and "geo-diloco start founder" in said
+
+
+@pytest.mark.parametrize("shortfall", [Shortfall.SILENT, Shortfall.DOWNLOAD_FAILED])
+def test_a_holder_that_is_online_is_asked_again_and_never_taken_for_copied(shortfall, monkeypatch):
+    assert collection_from((ADA, COMPLETE), shortfall=shortfall) == (None, "")
+    monkeypatch.setattr(succession, "COLLECT_S", 0.0)
+    assert collection_from((ADA, COMPLETE), shortfall=shortfall)[0] is False

@@ -1,14 +1,19 @@
 """Which weights may stand for a mark."""
 
+import asyncio
 import math
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
 from geo_diloco.manifest import EvalSpec
-from geo_diloco.node.handlers.keeping import commits_since, reached_marks
+from geo_diloco.node.folder.rundir import RunDir
+from geo_diloco.node.handlers.keeping import KeepHandler, commits_since, reached_marks
 from geo_diloco.protocol.amendments import Changes
 from geo_diloco.protocol.events import Totals
+from geo_diloco.runtime.net.client import make_session
+from geo_diloco.runtime.storage.archive import Shortfall
 
 
 def ledger_of(commits, *, first=1, amended_at=None):
@@ -36,3 +41,14 @@ def test_the_newest_multiple_and_a_reached_count_are_marks():
 )
 def test_a_mark_is_due_once_it_is_both_ordered_and_reached(ledger, expected):
     assert commits_since(250, EvalSpec(keep_at=250), ledger) == expected
+
+
+def test_a_server_that_does_not_answer_is_not_taken_to_keep_nothing(tmp_path, closed_port):
+    async def copy():
+        async with make_session() as session:
+            context = Mock(run_dir=RunDir(tmp_path))
+            evaluation = Mock(**{"archiver.keep_limit.return_value": 0})
+            handler = KeepHandler(context, Mock(), evaluation, Mock(), session)
+            return await handler.copy_from(f"http://127.0.0.1:{closed_port}")
+
+    assert asyncio.run(copy()) == Shortfall.SILENT

@@ -125,7 +125,7 @@ def test_losses_on_other_sequences_are_no_rise():
 
     ledger = Mock(heads=[], heldout=[(seq, loss) for seq, loss, _ in losses], amended=())
     context = Mock(run_dir=RunDir(FIXTURES), manifest=Mock(script=None))
-    handler = RollbackHandler(context, Mock(core=Mock(ledger=ledger)), Mock(), lambda: False)
+    handler = RollbackHandler(context, Mock(core=Mock(ledger=ledger)), Mock(), lambda: False, Mock())
     assert "rose from 2.0000" in handler.loss_problem()
     ledger.amended = (Mock(seq=10, changes=Changes(sequences=8)),)
     assert handler.loss_problem() == ""

@@ -1,0 +1,74 @@
+"""Keep a finished run's model as a snapshot, before an extension trains on from it or restores an earlier one."""
+
+from __future__ import annotations
+
+import time
+
+from geo_diloco import system
+from geo_diloco.common.observability import size_text
+from geo_diloco.errors import DiskShortageError, RunDirError
+from geo_diloco.node.addresses.settings import stored_max_disk
+from geo_diloco.node.folder.registry import exported_commit
+from geo_diloco.node.folder.rundir import RunDir, export_command, read_manifest
+from geo_diloco.node.handlers.archive import RESERVE_COPIES
+from geo_diloco.numerics.fragments import gather, layout_for_run
+from geo_diloco.protocol.chain.ledger import Ledger
+from geo_diloco.runtime.storage.archive import ArchivedSnapshot, SnapshotArchive, new_mark
+from geo_diloco.runtime.storage.disk import free_bytes
+from geo_diloco.runtime.storage.store import DISK_RESERVE_BYTES
+from geo_diloco.tools.admin.export import final_model
+
+
+def secure_final_model(folder: RunDir, ledger: Ledger) -> None:
+    """Keep the model in the founder's folder, which the caller holds. If that fails, an earlier export will do.
+
+    Raises DiskShortageError or RunDirError.
+    """
+    archive = SnapshotArchive(folder.snapshots)
+    digests = tuple(head.state_digest for head in ledger.heads)
+    is_kept = any(each.marks and each.digests == digests for each in archive.records())
+    if is_kept or not ledger.num_commits:
+        return
+    try:
+        _keep(folder, archive, ledger)
+    except (DiskShortageError, RunDirError):
+        is_exported = exported_commit(read_manifest(folder).run_id()) >= ledger.num_commits
+        if not is_exported:
+            raise
+
+
+def _keep(folder: RunDir, archive: SnapshotArchive, ledger: Ledger) -> None:
+    with final_model(folder) as model:
+        layout = layout_for_run(model, read_manifest(folder))
+        tensors = layout.tensors_of(model)
+        record = ArchivedSnapshot(
+            commit=ledger.num_commits,
+            loss=None,
+            saved_at=time.time(),
+            periodic=False,
+            layout_digest=layout.digest,
+            num_elements=layout.num_elements,
+            marks=(new_mark(ledger.tokens_total(), archive.used_marks()),),
+            tokens=ledger.tokens_total(),
+        )
+        if _room(folder) < RESERVE_COPIES * record.size:
+            raise _shortage(folder, f"there is no room for its {size_text(record.size)}")
+        try:
+            archive.keep(record, (gather(tensors, layout, p) for p in range(layout.num_fragments)))
+        except OSError as exc:
+            raise _shortage(folder, f"it could not be written: {exc.strerror or exc}") from exc
+
+
+def _room(folder: RunDir) -> int:
+    free = free_bytes(folder.root) - DISK_RESERVE_BYTES
+    limit = stored_max_disk(folder)
+    return min(free, limit - folder.num_bytes()) if limit else free
+
+
+def _shortage(folder: RunDir, cause: str) -> DiskShortageError:
+    delete = f"geo-diloco snapshots {system.quote(str(folder.root))} --delete N"
+    export = export_command(folder.root, has_adapter=read_manifest(folder).model.lora is not None)
+    return DiskShortageError(
+        f"nothing was changed: the finished model must be kept as a snapshot first, and {cause}",
+        remedy=f"free some disk space, delete a kept snapshot with `{delete}`, or save the model with `{export}`",
+    )
