@@ -21,6 +21,7 @@
     ├── SlowError                  GD-206  the local peer did not stop or respond in time
     ├── RunOverError               GD-207  the run is finished, and nobody serves it any more (exit 0)
     ├── RankError                  GD-211  another rank of this learner failed or is out of step
+    │   └── InterconnectError      GD-212  NCCL or gloo can't connect the ranks of this learner
     ├── FrameError                 GD-301  bytes that are not a valid codec frame
     │   ├── TruncatedFrame         GD-302  shorter than it declares
     │   ├── FrameLengthError       GD-303  a declared length disagrees with the layout or the bytes
@@ -214,6 +215,12 @@ class RankError(GeoDilocoError):
     """Another rank of this learner failed, exited or did not make the same call as this rank."""
 
     code = "GD-211"
+
+
+class InterconnectError(RankError):
+    """NCCL or gloo cannot connect the ranks. The cause is usually a machine's set-up, which a restart does not cure."""
+
+    code = "GD-212"
 
 
 class FrameError(GeoDilocoError):

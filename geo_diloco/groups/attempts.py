@@ -12,6 +12,7 @@ from geo_diloco.errors import (
     ConsentError,
     ExcludedError,
     GeoDilocoError,
+    InterconnectError,
     InviteError,
     LayoutError,
     ManifestError,
@@ -28,6 +29,11 @@ JOB_ATTEMPTS = 12
 """The failures in a row that end a scheduler's job. The waits between them add up to 19 minutes."""
 JOB_FIRST_ATTEMPTS = 5
 """The same for a job that has never trained in the run, and lacks memory, disk or data."""
+JOB_CRASHES = 30
+"""The failures that end a job in spite of new checkpoints, unless its learner lasts for `STEADY_S` between two."""
+STEADY_S = 1800.0
+INTERCONNECT_ATTEMPTS = 3
+"""How often the ranks may fail to connect without a new checkpoint. A rank that dies meanwhile has that effect too."""
 _FINAL = (InviteError, LayoutError, ManifestError, RefusedError)
 _FINAL_AT_FIRST = (ConfigError, ConsentError, ModelError)
 """For a learner that has trained in the run, these have a passing cause, such as a reset card or a lost mount."""
@@ -40,6 +46,9 @@ class Attempts:
         """A job gives up in the end, because it holds its devices while it waits."""
         self.failures = 0
         """Those since the last new checkpoint."""
+        self._interconnect_failures = 0
+        self._crashes = 0
+        """The failures since the learner last trained steadily."""
         self._is_job = is_job
         self._checkpoints: set[Path] = set()
         self._backoff = Backoff(RETRY_S, RETRY_MAX_S, jitter=0.0)
@@ -55,8 +64,13 @@ class Attempts:
         if checkpoints - self._checkpoints:
             self._checkpoints = checkpoints
             self.failures = 0
+            self._interconnect_failures = 0
             self._backoff.reset()
+            if time.monotonic() - self._due_at >= STEADY_S:
+                self._crashes = 0
         self.failures += 1
+        self._crashes += 1
+        self._interconnect_failures += isinstance(failure, InterconnectError)
         if self._is_final(failure):
             return None
         wait_s = self._backoff.next_s()
@@ -68,7 +82,10 @@ class Attempts:
         is_refused = isinstance(failure, _FINAL) and not isinstance(failure, ExcludedError)  # which a pardon ends
         if is_refused or (is_unsuited and isinstance(failure, _FINAL_AT_FIRST)):
             return True
-        return self._is_job and self.failures >= (JOB_FIRST_ATTEMPTS if is_unsuited else JOB_ATTEMPTS)
+        if self._interconnect_failures >= INTERCONNECT_ATTEMPTS:
+            return True
+        is_stuck = self.failures >= (JOB_FIRST_ATTEMPTS if is_unsuited else JOB_ATTEMPTS)
+        return self._is_job and (is_stuck or self._crashes >= JOB_CRASHES)
 
 
 def checkpoints_in(folder: Path) -> set[Path]:

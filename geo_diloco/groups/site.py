@@ -231,7 +231,7 @@ class RankLearners(PeerProcess):
             PeerProcess(config, on_output, variables=node.variables(rank)) for rank in range(1, node.local_size)
         ]
         self._give_up_at: float | None = None
-        self._first_failure: LearnerOutcome | None = None
+        self._failure: GeoDilocoError | None = None
         self._start = start
         node.tell_others(do="start", start=start, settings=config.model_dump(mode="json", exclude_unset=True))
 
@@ -261,31 +261,41 @@ class RankLearners(PeerProcess):
         super().kill()
 
     def poll(self) -> LearnerOutcome | None:
-        """Return once all have ended, with the first failure or else the first rank's outcome."""
+        """Return once all have ended, with the failure that caused the others, or else the first rank's outcome."""
         outcomes = [super().poll(), *(each.poll() for each in self._others)]
-        if self._first_failure is None:
-            self._first_failure = next((each for each in outcomes if each and each.failure), None)
-            with suppress(RankError):  # `lost_node` reports it
-                self._share_failure()
+        with suppress(RankError):  # `lost_node` reports it
+            for outcome in filter(None, outcomes):
+                self._take_failure(outcome.failure)
+            self._take_reports()
         if None not in outcomes:
-            return self._first_failure or outcomes[0]
-        if self._first_failure or outcomes[0]:  # the others may wait for it in a collective call
+            return outcomes[0] if self._failure is None else LearnerOutcome(failure=self._failure)
+        if self._failure or outcomes[0]:  # the others may wait for it in a collective call
             self._give_up_at = self._give_up_at or time.monotonic() + STRAGGLER_S
         if self._give_up_at and time.monotonic() > self._give_up_at:
             self.kill()
         return None
 
-    def _share_failure(self) -> None:
-        """Bring a failure to the first node, whose ranks may be waiting for one that never connected."""
+    def _take_failure(self, failure: GeoDilocoError | None) -> None:
+        """Keep the first failure, unless that only says that another rank has gone and this one says more.
+
+        It goes to the first node too, whose ranks may be waiting for one that never connected.
+        """
+        if failure is None:
+            return
+        says_more = type(self._failure) is RankError and type(failure) is not RankError
+        if self._failure is not None and not says_more:
+            return
+        self._failure = failure
         node = self._node
-        failure = self._first_failure.failure if self._first_failure else None
-        if node.index > 0 and failure is not None:
+        if node.index > 0:
             report = {"start": self._start, "kind": type(failure).__name__, "problem": f"node {node.index}: {failure}"}
             node.queues.send(0, json.dumps(report))
-        elif node.index == 0 and node.count > 1:
-            reports = [each for each in node.take_messages() if each["start"] == self._start]
-            if reports and (failure is None or isinstance(failure, RankError)):
-                self._first_failure = LearnerOutcome(failure=failure_from(reports[0]))
+
+    def _take_reports(self) -> None:
+        if self._node.index == 0 and self._node.count > 1:
+            for report in self._node.take_messages():
+                if report["start"] == self._start:
+                    self._take_failure(failure_from(report))
 
 
 def leave_with_torchrun() -> None:

@@ -60,6 +60,9 @@ class Stream:
     def synchronize(self):
         self.record_event().synchronize()
 
+    def query(self):
+        return not self.pending
+
 
 class Event:
     def __init__(self, **options):

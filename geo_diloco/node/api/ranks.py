@@ -29,9 +29,10 @@ from geo_diloco.numerics.fragments import Layout
 from geo_diloco.system.processes import lower_priority
 from geo_diloco.training.chat.batch import as_batch, loss_weight
 from geo_diloco.training.distributed.calls import RankCalls
+from geo_diloco.training.distributed.failures import is_connection_error, rank_failures
 from geo_diloco.training.distributed.files import RankFiles
 from geo_diloco.training.distributed.gradients import GradientAverager
-from geo_diloco.training.distributed.group import RankGroup, is_connection_error, rank_failures
+from geo_diloco.training.distributed.group import RankGroup
 from geo_diloco.training.distributed.learner import DistributedLearner
 from geo_diloco.training.distributed.state import DistributedState
 from geo_diloco.training.distributed.watchdog import RankWatchdog

@@ -14,7 +14,8 @@ import torch.distributed as dist
 
 from geo_diloco.errors import GeoDilocoError, SlowError
 from geo_diloco.node.control.supervisor import PeerSupervisor
-from geo_diloco.training.distributed.group import RankGroup, rank_failures
+from geo_diloco.training.distributed.failures import rank_failures
+from geo_diloco.training.distributed.group import RankGroup
 
 POLL_S = 0.2
 STATUS_WAIT_S = 30.0

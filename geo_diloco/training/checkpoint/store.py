@@ -38,7 +38,8 @@ COPY_BYTES_MAX = 64 << 20
 _BLAKE3 = "blake3:"
 """The prefix of a BLAKE3 digest. A digest without it is BLAKE2b."""
 _PREFIX = "save-"
-_TENSORS, _EXTRA, _ACCOUNTS = "state.safetensors", "extra.json", "accounts.json"
+MAIN_FILE = "state.safetensors"
+_EXTRA, _ACCOUNTS = "extra.json", "accounts.json"
 _DIGESTS = "digests.json"
 """The file with the digests of the other files, which detect corruption on disk."""
 
@@ -143,7 +144,7 @@ def _removed_on_failure(draft: Path) -> Iterator[None]:
 
 def _write_draft(folder: Path, tensors: Mapping[str, Tensor]) -> Path:
     with _new_draft(folder) as draft:
-        write_tensors(tensors, draft / _TENSORS)
+        write_tensors(tensors, draft / MAIN_FILE)
     return draft
 
 
@@ -153,12 +154,12 @@ def _publish_shards(
     """Add the anchors while the ranks write their files, and publish the checkpoint once all have succeeded."""
     with _removed_on_failure(draft):
         try:
-            write_tensors(anchors, draft / _TENSORS)
+            write_tensors(anchors, draft / MAIN_FILE)
             anchors.clear()  # frees those that an adoption has replaced
-            digest = seal_file(draft / _TENSORS)
+            digest = seal_file(draft / MAIN_FILE)
         finally:
             shard_digests = wait()  # also after a failure, so that no rank stages two checkpoints at once
-    return _publish(draft, {**extra, "sharded": True}, accounts_json, {_TENSORS: digest, **shard_digests})
+    return _publish(draft, {**extra, "sharded": True}, accounts_json, {MAIN_FILE: digest, **shard_digests})
 
 
 def _publish(draft: Path, extra: Mapping[str, Any], accounts_json: str, sealed: dict[str, str] | None = None) -> Path:
@@ -168,7 +169,7 @@ def _publish(draft: Path, extra: Mapping[str, Any], accounts_json: str, sealed: 
     try:
         (draft / _EXTRA).write_text(json.dumps(dict(extra), sort_keys=True), "utf-8")
         (draft / _ACCOUNTS).write_text(accounts_json, "utf-8")
-        digests = dict(sealed or {_TENSORS: _digest_of(draft / _TENSORS)})
+        digests = dict(sealed or {MAIN_FILE: _digest_of(draft / MAIN_FILE)})
         digests |= {name: _digest_of(draft / name) for name in (_EXTRA, _ACCOUNTS)}
         (draft / _DIGESTS).write_text(json.dumps(digests), "utf-8")
         for name in (*digests, _DIGESTS):
@@ -232,7 +233,7 @@ def open_checkpoint(path: Path) -> LearnerCheckpoint:
         step=int(extra["step"]),
         tokens=int(extra["tokens"]),
         cursor=int(extra["cursor"]),
-        tensors=TensorFile(path / _TENSORS),
+        tensors=TensorFile(path / MAIN_FILE),
         extra=extra,
         accounts_json=(path / _ACCOUNTS).read_text("utf-8"),
         path=path.absolute(),

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import json
 import struct
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from functools import cache
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from safetensors import safe_open
@@ -22,21 +22,56 @@ _CHUNK_BYTES = 16 << 20
 _HEADER_LENGTH = struct.Struct("<Q")
 
 
+class _Entry(NamedTuple):
+    dtype: str
+    shape: list[int]
+    num_bytes: int
+
+    @classmethod
+    def of(cls, tensor: Tensor) -> _Entry:
+        return cls(_dtype_name(tensor.dtype), list(tensor.shape), tensor.nbytes)
+
+
 def write_tensors(tensors: Mapping[str, Tensor], path: Path) -> None:
     """Write tensors on any device. Contiguous CPU tensors are not copied. The file is not synced."""
     names = sorted(tensors, key=lambda name: -tensors[name].element_size())  # keeps every tensor aligned
+    with path.open("wb") as file:
+        file.write(_header({name: _Entry.of(tensors[name]) for name in names}))
+        for name in names:
+            file.writelines(tensor_bytes(tensors[name]))
+
+
+def _header(entries: Mapping[str, _Entry]) -> bytes:
     header, offset = {}, 0
-    for name in names:
-        tensor = tensors[name]
-        end = offset + tensor.nbytes
-        header[name] = {"dtype": _dtype_name(tensor.dtype), "shape": list(tensor.shape), "data_offsets": [offset, end]}
+    for name, entry in entries.items():
+        end = offset + entry.num_bytes
+        header[name] = {"dtype": entry.dtype, "shape": entry.shape, "data_offsets": [offset, end]}
         offset = end
     text = json.dumps(header, separators=(",", ":")).encode()
     text += b" " * (-len(text) % 8)
-    with path.open("wb") as file:
-        file.write(_HEADER_LENGTH.pack(len(text)) + text)
-        for name in names:
-            file.writelines(tensor_bytes(tensors[name]))
+    return _HEADER_LENGTH.pack(len(text)) + text
+
+
+class TensorSpans:
+    """Where the tensors of an intact file lie, for copying some of them into another file without loading them."""
+
+    def __init__(self, path: Path) -> None:
+        with path.open("rb") as file:
+            (length,) = _HEADER_LENGTH.unpack(file.read(_HEADER_LENGTH.size))
+            header = json.loads(file.read(length))
+            data_start = file.tell()
+        header.pop("__metadata__", None)
+        self.spans: dict[str, range] = {}
+        """Each tensor's bytes, in the order of the file."""
+        self._entries: dict[str, _Entry] = {}
+        for name, stored in sorted(header.items(), key=lambda item: item[1]["data_offsets"]):
+            start, stop = stored["data_offsets"]
+            self.spans[name] = range(data_start + start, data_start + stop)
+            self._entries[name] = _Entry(stored["dtype"], stored["shape"], stop - start)
+
+    def header_of(self, names: Iterable[str]) -> bytes:
+        """Return the beginning of a file that goes on with these tensors' bytes."""
+        return _header({name: self._entries[name] for name in names})
 
 
 def tensor_bytes(tensor: Tensor) -> Iterator[memoryview]:

@@ -9,7 +9,8 @@ from contextlib import contextmanager
 from typing import Any, TypeVar, cast
 
 from geo_diloco.errors import GeoDilocoError, RankError, UserError
-from geo_diloco.training.distributed.group import RankGroup, rank_failures
+from geo_diloco.training.distributed.failures import rank_failures
+from geo_diloco.training.distributed.group import RankGroup
 
 T = TypeVar("T")
 _RETURN, _RAISE = "return", "raise"

@@ -6,18 +6,21 @@ import os
 import shutil
 import socket
 import uuid
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
+import torch
 import torch.distributed as dist
 
 from geo_diloco.errors import RunDirError
 from geo_diloco.training.checkpoint.store import WaitForShards, seal_file
+from geo_diloco.training.checkpoint.tensorfile import TensorSpans
 from geo_diloco.training.distributed.calls import RankCalls
 from geo_diloco.training.distributed.group import TIMEOUT
+from geo_diloco.training.distributed.readers import Readers
 
 CHUNK_BYTES = 8 << 20
 _PROBE = "ranks.probe"
@@ -37,6 +40,26 @@ class _HeldError:
             plain = OSError(str(error) or type(error).__name__)
             plain.errno = getattr(error, "errno", None)
             self.error = self.error or plain
+
+
+class _Route(NamedTuple):
+    file: str
+    num_bytes: int
+    ranks: list[int]
+    """The ranks through which the bytes pass, beginning with rank 0."""
+
+
+class _Part(NamedTuple):
+    """Bytes that some nodes append to their copy of a file."""
+
+    file: str
+    receivers: list[int]
+    content: bytes | range
+    """The bytes, or their place in rank 0's file."""
+
+    @property
+    def route(self) -> _Route:
+        return _Route(self.file, len(self.content), [0, *self.receivers])
 
 
 class RankFiles:
@@ -64,26 +87,55 @@ class RankFiles:
         self._copies = None if is_mounted else own_root / f"copies-{name}"
         places = self._group.all_gather(self._copies and (self._copies, self._group.rank - self._group.local_rank))
         self.remote_ranks = [rank for rank, place in enumerate(places) if place is not None]
-        self._receivers = [rank for rank in self.remote_ranks if places.index(places[rank]) == rank]
+        self._receiver_of = {rank: places.index(places[rank]) for rank in self.remote_ranks}
+        """For each of those, the rank that writes the copies on its node."""
+        self._receivers = sorted(set(self._receiver_of.values()))
         if self._group.is_leader:
             (root / _PROBE).unlink(missing_ok=True)
 
-    def distribute(self, folder: Path, name: str) -> Path:
+    def distribute(self, folder: Path, name: str, find_readers: Callable[[], Readers] = dict) -> Path:
         """Return where this rank can read a folder of rank 0. A copy replaces the previous one of that name.
+
+        Rank 0 calls `find_readers`, and a copy lacks the tensors that no rank of its node reads. Rank 0 sends each byte
+        once, and the nodes that need it pass it on while they receive the next, so more nodes take no longer.
 
         Raises RunDirError on every rank after a disk error.
         """
         own = self._own_path(folder, name)
         held = _HeldError()
-        if self._group.is_leader:
-            for rank in self._receivers:
-                _send(folder, rank, self._group.process_group, held)
-        elif self._group.rank in self._receivers:
-            with held.catching():
-                _make_empty(own)
-            _receive(own, 0, self._group.process_group, held)
+        if self._receivers:
+            parts: list[_Part] = []
+            with held.catching(Exception):
+                if self._group.is_leader:
+                    parts = list(self._parts_of(folder, find_readers()))
+                elif self._group.rank in self._receivers:
+                    _make_empty(own)
+            routes = self._group.broadcast([part.route for part in parts])
+            if self._group.is_leader:
+                _send_parts(folder, parts, self._group.process_group, held)
+            else:
+                _receive_and_pass_on(own, routes, self._group.process_group, held)
+            self._group.broadcast()  # the other ranks wait here, without a timeout
         self._raise_on_all(held)
         return own
+
+    def _parts_of(self, folder: Path, readers: Readers) -> Iterator[_Part]:
+        divided = {file for file, _ in readers}
+        for path in _files_in(folder):
+            name = path.relative_to(folder).as_posix()
+            if name not in divided:
+                yield _Part(name, self._receivers, range(path.stat().st_size))
+                continue
+            file = TensorSpans(path)
+            nodes = {
+                tensor: self._receivers_for(readers.get((name, tensor), self.remote_ranks)) for tensor in file.spans
+            }
+            for node in self._receivers:
+                yield _Part(name, [node], file.header_of(tensor for tensor in nodes if node in nodes[tensor]))
+            yield from (_Part(name, nodes[tensor], span) for tensor, span in file.spans.items() if nodes[tensor])
+
+    def _receivers_for(self, ranks: Iterable[int]) -> list[int]:
+        return sorted({self._receiver_of[rank] for rank in ranks if rank in self._receiver_of})
 
     def collect(self, folder: Path, write: Callable[[Path], list[str]], *, at_once: bool) -> WaitForShards:
         """Let every rank add files to a folder of rank 0, in the background. Only rank 0 waits for the outcome.
@@ -167,6 +219,55 @@ def _make_empty(folder: Path) -> None:
     folder.mkdir(parents=True)
 
 
+def _send_parts(folder: Path, parts: list[_Part], group: dist.ProcessGroup, held: _HeldError) -> None:
+    for part in parts:
+        for start in range(0, len(part.content), CHUNK_BYTES):
+            content = part.content[start : start + CHUNK_BYTES]
+            chunk = bytearray(len(content))
+            if isinstance(content, bytes):
+                chunk[:] = content
+            else:
+                with held.catching(), (folder / part.file).open("rb") as file:
+                    file.seek(content.start)
+                    if file.readinto(chunk) < len(chunk):
+                        raise OSError(f"{part.file} has become shorter")
+            dist.send(_as_tensor(chunk), part.receivers[0], group)
+
+
+def _receive_and_pass_on(folder: Path, routes: list[_Route], group: dist.ProcessGroup, held: _HeldError) -> None:
+    """All ranks take the routes in the same order, and those only lead to higher ranks, so none waits in a circle."""
+    rank = group.rank()
+    passing: dist.Work | None = None
+    for route in (each for each in routes if rank in each.ranks):
+        place = route.ranks.index(rank)
+        _append(folder / route.file, b"", held)
+        for start in range(0, route.num_bytes, CHUNK_BYTES):
+            chunk = bytearray(min(CHUNK_BYTES, route.num_bytes - start))
+            dist.recv(_as_tensor(chunk), route.ranks[place - 1], group)
+            if rank != route.ranks[-1]:
+                if passing is not None:
+                    passing.wait()
+                passing = dist.isend(_as_tensor(chunk), route.ranks[place + 1], group)
+            _append(folder / route.file, chunk, held)
+    if passing is not None:
+        passing.wait()
+
+
+def _as_tensor(chunk: bytearray) -> torch.Tensor:
+    return torch.frombuffer(chunk, dtype=torch.uint8)
+
+
+def _append(path: Path, chunk: bytes | bytearray, held: _HeldError) -> None:
+    with held.catching():
+        path.parent.mkdir(parents=True, exist_ok=True)
+        with path.open("ab") as file:
+            file.write(chunk)
+
+
+def _files_in(folder: Path) -> Iterator[Path]:
+    return filter(Path.is_file, sorted(folder.rglob("*")))
+
+
 def _send(folder: Path, rank: int, group: dist.ProcessGroup, held: _HeldError) -> None:
     with held.catching():
         for name, chunk in _chunks(folder):
@@ -181,14 +282,11 @@ def _receive(folder: Path, rank: int, group: dist.ProcessGroup, held: _HeldError
         name, chunk = message
         if name is None:
             return
-        with held.catching():
-            (folder / name).parent.mkdir(parents=True, exist_ok=True)
-            with (folder / name).open("ab") as file:
-                file.write(chunk)
+        _append(folder / name, chunk, held)
 
 
 def _chunks(folder: Path) -> Iterator[tuple[Path, bytes]]:
-    for path in filter(Path.is_file, sorted(folder.rglob("*"))):
+    for path in _files_in(folder):
         with path.open("rb") as file:
             yield path.relative_to(folder), file.read(CHUNK_BYTES)  # also for an empty file
             while chunk := file.read(CHUNK_BYTES):

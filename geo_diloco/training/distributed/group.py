@@ -7,8 +7,8 @@ import math
 import os
 import time
 from collections import defaultdict
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable
+from contextlib import suppress
 from datetime import timedelta
 from typing import Any, TypeVar, cast
 
@@ -17,6 +17,7 @@ import torch.distributed as dist
 
 from geo_diloco.common.silence import Silence
 from geo_diloco.errors import RankError
+from geo_diloco.training.distributed.failures import rank_failures
 
 T = TypeVar("T")
 
@@ -30,7 +31,11 @@ STORE_TIMEOUT = timedelta(minutes=5)
 POLL_S = 0.1
 NOTE_AFTER_S = 30.0
 SLOT_BYTES = 1024
-RESTART_ADVICE = "Restart all ranks to resume from the last checkpoint, or let torchrun do so with --max-restarts"
+NCCL_ERROR_KEY = "exception_dump"
+"""The one key that torch writes without the prefix of its store, after an error of NCCL.
+
+Every rank that finds it aborts eight minutes later, even if it has started since.
+"""
 
 
 class _MessageSlot:
@@ -93,6 +98,7 @@ class RankGroup:
         with rank_failures():
             job_store, rank, size = open_job_store()
             store = fresh_store(job_store, rank, size, note)
+            _without_prefix(store).delete_key(NCCL_ERROR_KEY)  # all ranks are new by now, so none writes it again
             if not dist.is_initialized():
                 backend = "gloo"
                 if device is not None and device.type not in ("cpu", "mps"):
@@ -138,9 +144,7 @@ class RankGroup:
 
         A script's own `init_process_group` reuses their keys after a restart, and would dial the dead ranks.
         """
-        store = self.job_store
-        while isinstance(store, dist.PrefixStore):
-            store = store.underlying_store
+        store = _without_prefix(self.job_store)
         self.barrier()
         is_lazy = "TORCH_GLOO_LAZY_INIT" in os.environ
         if self.is_leader and dist.is_torchelastic_launched() and not is_lazy and hasattr(store, "list_keys"):
@@ -249,18 +253,7 @@ def fresh_store(store: dist.Store, rank: int, size: int, note: Callable[[str], N
     return dist.PrefixStore(f"attempt/{attempt}", store)
 
 
-def is_connection_error(error: BaseException | None) -> bool:
-    """Whether a collective failed. Gloo raises a plain RuntimeError that names its source file."""
-    return isinstance(error, dist.DistError) or (isinstance(error, RuntimeError) and "gloo/transport" in str(error))
-
-
-@contextmanager
-def rank_failures() -> Iterator[None]:
-    """Turn the failure of a collective into RankError."""
-    try:
-        yield
-    except RuntimeError as error:
-        if not is_connection_error(error):
-            raise
-        cause = str(error).partition("\n")[0].split("] ", 1)[-1].partition(". ")[0]
-        raise RankError(f"lost contact with another rank ({cause}); see its output. {RESTART_ADVICE}") from error
+def _without_prefix(store: dist.Store) -> dist.Store:
+    while isinstance(store, dist.PrefixStore):
+        store = store.underlying_store
+    return store

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import partial
 from importlib import import_module
 from pathlib import Path
@@ -18,7 +18,9 @@ from geo_diloco.numerics.fragments import Layout
 from geo_diloco.training.checkpoint.store import LearnerCheckpoint, WaitForShards, open_checkpoint
 from geo_diloco.training.distributed.calls import RankCalls, mark_shared
 from geo_diloco.training.distributed.files import RankFiles
+from geo_diloco.training.distributed.readers import checkpoint_readers
 from geo_diloco.training.distributed.solo import SoloPasses
+from geo_diloco.training.distributed.stalls import watching_steps
 from geo_diloco.training.distributed.weights import DistributedWeights
 from geo_diloco.training.lifecycle.memory import is_out_of_memory
 from geo_diloco.training.state.fsdp import reshard
@@ -71,6 +73,10 @@ class DistributedState(TrainingState):
             share_anchor=self._shards.share_anchor,
             load_anchors=self._load_anchors,
         )
+
+    def watching_steps(self, steps: Callable[[], int]) -> AbstractContextManager[None]:
+        """Exit the process if a step in the block hangs. Use it on every rank, with the count of finished steps."""
+        return watching_steps(self._calls, self.model, self._shards.device, steps)
 
     def share_anchors(self, anchors: Sequence[Tensor]) -> None:
         for fragment, anchor in enumerate(anchors):
@@ -181,7 +187,8 @@ class DistributedState(TrainingState):
         return ShardsBegun(wait, list(extra["not_saved"]), all(group.all_gather(is_staged)))
 
     def _restore(self, path: Path) -> None:
-        own = self._files.distribute(path, "checkpoint")
+        readers = partial(checkpoint_readers, path, self.masters.parameters, self._shards.regions_by_rank)
+        own = self._files.distribute(path, "checkpoint", readers)
         self._calls.gather("restore", lambda: TrainingState.restore(self, open_checkpoint(own)))
         self._files.remove_copy("checkpoint")
 

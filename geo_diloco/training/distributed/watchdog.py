@@ -4,7 +4,7 @@ Gloo can miss a connection that closes in the middle of a transfer. The collecti
 native code, where Python runs no signal handlers.
 
 Each rank also has a pulse, which the rank before it watches. It comes from a thread, and so goes on during long steps,
-compilation and pauses.
+compilation and pauses. `stalls.py` notices a step that hangs in a live process.
 """
 
 from __future__ import annotations
@@ -21,7 +21,8 @@ import psutil
 import torch.distributed as dist
 
 from geo_diloco.errors import RankError
-from geo_diloco.training.distributed.group import RESTART_ADVICE, Pulses, RankGroup
+from geo_diloco.training.distributed.failures import RESTART_ADVICE
+from geo_diloco.training.distributed.group import Pulses, RankGroup
 
 POLL_S = 1.0
 GRACE_S = 10.0
@@ -57,7 +58,7 @@ class RankWatchdog:
             while not self._closed.is_set():
                 pulses.beat(group.rank)
                 if pulses.silent_s(watched) > SILENT_S and self._is_in_collective():
-                    _exit(f"rank {watched} has hung for {SILENT_S:.0f} s", hung_pid=self._pids.get(watched))
+                    exit_rank(f"rank {watched} has hung for {SILENT_S:.0f} s", hung_pid=self._pids.get(watched))
                 self._closed.wait(POLL_S)
             pulses.end(group.rank)
 
@@ -67,7 +68,7 @@ class RankWatchdog:
             dead = [rank for rank, pid in self._pids.items() if not psutil.pid_exists(pid)]
             blocked_s = blocked_s + POLL_S if dead and self._is_in_collective() else 0.0
             if blocked_s >= GRACE_S:
-                _exit(f"rank {dead[0]} has exited during a collective; see its output")
+                exit_rank(f"rank {dead[0]} has exited during a collective; see its output")
 
     def _is_in_collective(self) -> bool:
         """Return whether this rank is in a collective. If not, it may outlive the others, for example to export."""
@@ -76,8 +77,8 @@ class RankWatchdog:
         return any(name.startswith(_COLLECTIVE_MODULES) and ".elastic" not in name for name in names)
 
 
-def _exit(problem: str, *, hung_pid: int | None = None) -> NoReturn:
-    """A rank of this node that hangs is killed too, since it would ignore its launcher's SIGTERM."""
+def exit_rank(problem: str, *, hung_pid: int | None = None) -> NoReturn:
+    """End this process. A rank of this node that hangs is killed too, since it would ignore its launcher's SIGTERM."""
     try:
         os.write(2, f"error {RankError.code}: {problem}. {RESTART_ADVICE}\n".encode())
         if hung_pid is not None and dist.is_torchelastic_launched():

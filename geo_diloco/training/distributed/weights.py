@@ -15,7 +15,8 @@ from torch import Tensor, nn
 from geo_diloco.errors import ModelError
 from geo_diloco.numerics.buffers import zero_vector
 from geo_diloco.numerics.fragments import Layout, TensorSpec
-from geo_diloco.training.distributed.group import TIMEOUT, RankGroup, rank_failures
+from geo_diloco.training.distributed.failures import rank_failures
+from geo_diloco.training.distributed.group import TIMEOUT, RankGroup
 from geo_diloco.training.distributed.shards import Region, select, shard_region
 from geo_diloco.training.lifecycle.memory import local_part
 from geo_diloco.training.state.masters import MasterWeights
@@ -48,7 +49,7 @@ class DistributedWeights:
         """Raises ModelError if the shards do not add up to the model."""
         self._layout, self._rank = layout, group.rank
         self._regions = {name: shard_region(tensor) for name, tensor in masters.parameters.items()}
-        regions = group.all_gather(self._regions)
+        regions = self.regions_by_rank = group.all_gather(self._regions)
         self._pieces = [[_pieces(layout.of(f), each) for each in regions] for f in range(layout.num_fragments)]
         """The pieces that each rank holds, indexed by fragment and then by rank."""
         self._sources = [_sources(layout.of(f), by_rank) for f, by_rank in enumerate(self._pieces)]

@@ -168,7 +168,7 @@ def _train(peer: TrainingPeer, on_start: Callable[[], None]) -> TrainingSummary:
                 leave_float16()
         return None
 
-    with checks_between_layers(model, passes.check), fast_kernels(model):
+    with checks_between_layers(model, passes.check), fast_kernels(model), _watching_steps(learner):
         for batch in _batches(peer):
             if site is not None:
                 with suppress(StepInterrupted, MemoryError):
@@ -186,6 +186,12 @@ def _train(peer: TrainingPeer, on_start: Callable[[], None]) -> TrainingSummary:
         seconds_inside=learner.seconds_inside,
         finish_reason=learner.finish_reason,
     )
+
+
+def _watching_steps(learner: Learner) -> AbstractContextManager[None]:
+    if not isinstance(learner, DistributedLearner):
+        return nullcontext()
+    return cast("DistributedState", learner.state).watching_steps(lambda: learner.num_steps)
 
 
 def _offer_evaluation(peer: TrainingPeer, learner: Learner, settings: PassSettings) -> None:

@@ -11,7 +11,7 @@ from unittest.mock import patch
 import pytest
 import torch.distributed as dist
 
-from geo_diloco.errors import RankError
+from geo_diloco.errors import InterconnectError, RankError
 from geo_diloco.training.distributed import watchdog
 from geo_diloco.training.distributed.calls import RankCalls
 from geo_diloco.training.distributed.group import SLOT_BYTES, NodeQueues, RankGroup
@@ -94,3 +94,47 @@ def test_a_rank_blocked_in_native_code_reports_the_dead_one() -> None:
     with Torchrun("--no-python", PYTHON, "-c", code) as job:
         assert job.wait() != 0
         assert "error GD-211: rank 1 has exited" in job.output and "forcefully" not in job.output
+
+
+def unprefixed(store: dist.Store) -> dist.Store:
+    """Return the store that ProcessGroupNCCL calls its global one."""
+    return unprefixed(store.underlying_store) if isinstance(store, dist.PrefixStore) else store
+
+
+def fail_as_nccl_does() -> None:
+    """In the first start, write NCCL's key and fail. In the second, look for it where a new NCCL group would."""
+    launcher_store, rank, _ = next(dist.rendezvous("env://"))
+    is_restart = launcher_store.add(f"starts of rank {rank}", 1) > 1
+    init = dist.init_process_group
+
+    def look_and_init(*arguments: object, store: dist.Store, **options: object) -> None:
+        if is_restart:
+            print(f"a restarted rank finds the key: {unprefixed(store).check(['exception_dump'])}\n", flush=True)
+        init(*arguments, store=store, **options)
+
+    with patch.object(dist, "init_process_group", look_and_init):
+        group = RankGroup.connect()
+    if not is_restart:
+        unprefixed(dist.group.WORLD.get_group_store()).set("exception_dump", bytes(4))
+    group.barrier()
+    os._exit(0 if is_restart else 1)
+
+
+@pytest.mark.parametrize("rendezvous", ["static", "c10d"])
+def test_restarted_ranks_do_not_see_the_key_of_an_earlier_nccl_error(rendezvous: str) -> None:
+    port = free_port()
+    options = f"--rdzv-backend={rendezvous}", f"--rdzv-endpoint=127.0.0.1:{port}", "--local-addr=127.0.0.1"
+    code = f"from {__name__} import fail_as_nccl_does as f; f()"
+    with Torchrun(*options, "--max-restarts=1", "--no-python", PYTHON, "-c", code, port=port) as job:
+        assert job.wait() == 0
+        assert job.output.count("a restarted rank finds the key: False") == 2
+
+
+def connect_on_a_missing_interface() -> None:
+    os.environ["GLOO_SOCKET_IFNAME"] = "missing0"
+    with pytest.raises(InterconnectError, match=r"missing0.*set GLOO_SOCKET_IFNAME"):
+        RankGroup.connect()
+
+
+def test_a_wrong_interface_is_named() -> None:
+    run_ranks(connect_on_a_missing_interface)

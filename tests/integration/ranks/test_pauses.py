@@ -1,4 +1,4 @@
-"""Ranks measure on their own shards, and write their checkpoints while they train."""
+"""Ranks measure on their own shards, write their checkpoints while they train, and get them back."""
 
 from __future__ import annotations
 
@@ -14,15 +14,18 @@ from unittest.mock import patch
 import pytest
 import torch
 import torch.distributed as dist
+from safetensors.torch import load_file
 
 from geo_diloco.errors import RunDirError
 from geo_diloco.numerics.fragments import layout_from_module
 from geo_diloco.training.checkpoint import shard_storage
 from geo_diloco.training.checkpoint.store import begin_save, load_learner
+from geo_diloco.training.distributed import files
 from geo_diloco.training.distributed.calls import RankCalls
 from geo_diloco.training.distributed.files import RankFiles
 from geo_diloco.training.distributed.group import RankGroup
 from geo_diloco.training.distributed.state import DistributedState
+from geo_diloco.training.lifecycle.memory import local_part
 from geo_diloco.training.state import local
 from geo_diloco.training.state.local import TrainingState
 from tests.support.ranks.models import awkward, wrap
@@ -66,7 +69,8 @@ class Site:
     def begin_save(self, number: int) -> None:
         def begin() -> None:
             extra = {"save": number, "step": number, "tokens": 0, "cursor": 0}
-            self._finish = begin_save(self.root, {}, extra, lambda draft: self.state.write_shards(draft).wait)
+            anchors = {"anchor.0": torch.ones(10_000)}
+            self._finish = begin_save(self.root, anchors, extra, lambda draft: self.state.write_shards(draft).wait)
 
         self.calls.lead(begin)
 
@@ -187,3 +191,54 @@ def saving(folder: str) -> None:
 
 def test_ranks_train_while_they_save_and_a_failure_leaves_the_last_checkpoint(tmp_path: Path) -> None:
     run_ranks(saving, tmp_path, ranks=4)
+
+
+def check_sent_once(site: Site, folder: Path) -> None:
+    """Restore the checkpoint in `site.root` on nodes that do not see it, and keep their copies."""
+    with patch.object(site.files, "remove_copy"), patch.object(dist, "send", wraps=dist.send) as send:
+        site.restore()
+    if site.group.is_leader:
+        sent = sum(call.args[0].nbytes for call in send.call_args_list)
+        stored = sum(path.stat().st_size for path in site.root.glob("*/*") if path.name != "state.safetensors")
+        headers = sum(8 + int.from_bytes(path.read_bytes()[:8], "little") for path in folder.glob("**/*.safetensors"))
+        assert 0 < sent <= stored + headers
+
+
+def check_own_shards_only(site: Site, folder: Path) -> None:
+    files_here = folder.glob(f"node-{site.group.rank}/copies-*/checkpoint/*.safetensors")
+    tensors = [each for path in files_here for each in load_file(path).items()]
+    trained = sum(local_part(each).numel() for each in site.model.parameters() if each.requires_grad)
+    assert sum(tensor.numel() for name, tensor in tensors if name.endswith(".exp_avg")) == trained
+    assert "anchor.0" not in dict(tensors)
+
+
+def check_full_node(site: Site) -> None:
+    """The node in the middle of a route can't write. The others must not be left waiting."""
+    opening = OSError(errno.ENOSPC, "No space left") if site.group.rank == 2 else Path.open
+    with patch.object(Path, "open", autospec=True, side_effect=opening), pytest.raises(RunDirError, match="No space"):
+        site.restore()
+
+
+def restoring(folder: str) -> None:
+    group = RankGroup.connect()
+    files.CHUNK_BYTES = 1000
+    for saved_as, mode in (("fsdp", "fsdp"), ("hsdp", "hsdp"), ("fsdp", "hsdp"), ("hsdp", "columns")):
+        root = Path(folder, f"{saved_as}-{mode}")
+        first = Site(group, root, saved_as, is_shared=False)
+        first.step()
+        first.begin_save(1)
+        first.calls.lead(first.finish_save)
+        first.step()
+        site = Site(group, root, mode, is_shared=False)
+        check_sent_once(site, root)
+        if mode == saved_as and not group.is_leader:
+            check_own_shards_only(site, root)
+        site.step()
+        assert site.weights() == pytest.approx(first.weights(), abs=1e-6)
+    check_full_node(site)
+    group.barrier()
+    dist.destroy_process_group()
+
+
+def test_a_node_without_the_folder_gets_only_its_shards_and_rank_0_sends_each_once(tmp_path: Path) -> None:
+    run_ranks(restoring, tmp_path, ranks=4)

@@ -11,6 +11,8 @@ from geo_diloco.errors import (
     DataError,
     ExcludedError,
     GeoDilocoError,
+    InterconnectError,
+    RankError,
     RefusedError,
     ResourceError,
     RunDirError,
@@ -61,7 +63,15 @@ def test_the_delay_grows_until_a_new_checkpoint_appears(tmp_path, monkeypatch, c
 
 
 @pytest.mark.parametrize(
-    ("kind", "has_trained", "tries"), [(RefusedError, True, 1), (ResourceError, False, 5), (ResourceError, True, 12)]
+    ("kind", "has_trained", "tries"),
+    [
+        (RefusedError, True, 1),
+        (InterconnectError, False, 3),
+        (InterconnectError, True, 3),
+        (ResourceError, False, 5),
+        (ResourceError, True, 12),
+        (RankError, True, 12),
+    ],
 )
 def test_a_job_that_cannot_go_on_fails_and_keeps_its_checkpoint(tmp_path, monkeypatch, clock, kind, has_trained, tries):
     bench = Bench(tmp_path, monkeypatch, is_job=True)
@@ -73,6 +83,18 @@ def test_a_job_that_cannot_go_on_fails_and_keeps_its_checkpoint(tmp_path, monkey
         wait_after(kind("no"), bench, clock)
     assert isinstance(bench.member.failure, kind)
     assert bool(bench.runs()) == has_trained
+
+
+@pytest.mark.parametrize(("lasts_s", "gives_up"), [(480, True), (1800, False)])
+def test_a_job_that_keeps_crashing_ends_in_spite_of_its_checkpoints(tmp_path, monkeypatch, clock, lasts_s, gives_up):
+    bench = Bench(tmp_path, monkeypatch, is_job=True)
+    bench.tell(GroupStage.TRAINING)
+    for number in range(30):
+        assert not bench.member.is_leaving
+        clock.now += lasts_s
+        save(bench, f"save-{number}")
+        wait_after(RankError("no"), bench, clock)
+    assert bench.member.is_leaving == gives_up
 
 
 def test_a_job_restarts_a_learner_that_a_stray_signal_has_stopped(tmp_path, monkeypatch, clock):
