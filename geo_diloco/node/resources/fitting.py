@@ -204,7 +204,7 @@ def _base_workload(manifest: RunManifest, config: PeerConfig, device: torch.devi
     dtype = pick_dtype(config.dtype if "dtype" in config.model_fields_set else "auto", device, manifest.model)
     name = str(dtype).removeprefix("torch.")
     base = resources.workload(manifest, config.model_copy(update={"dtype": name}), on_cpu=device.type == "cpu")
-    return name, replace(base, fused_attention=has_fused_attention(device, dtype))
+    return name, replace(base, fused_attention=has_fused_attention(device, dtype), compiled=config.compile)
 
 
 def _base_forms(manifest: RunManifest, config: PeerConfig, base: Workload) -> list[Workload]:

@@ -44,6 +44,7 @@ class Workload:
     """How many groups of the ranks each shard a whole copy."""
     on_cpu: bool = True
     fused_attention: bool = True
+    compiled: bool = False
 
     @property
     def shards(self) -> int:
@@ -71,7 +72,7 @@ class ModelMemory:
         gradients = 4 * self._count // work.shards
         total = self.state_bytes(work)
         if work.is_sharded:
-            total += self._gathered_bytes()
+            total += self._gathered_bytes(work)
         elif work.ranks > 1:  # DDP's gradient buckets
             total += gradients
         if not self._vocabulary:
@@ -194,6 +195,8 @@ class ModelMemory:
     def _matrix_workspace(self, work: Workload) -> int:
         """Return the temporary bytes for the largest matrix: its new gradient, or its expanded copy if it is frozen."""
         largest = max(map(_size, self._matrices), default=0)
+        if self._counts_as_compiled(work) and not work.is_sharded:  # a layer's gradients then appear all at once
+            largest = max(largest, self._largest_block(_size))
         if self._spec.lora is None:
             return (6 if work.is_half else 4) * largest
         if work.quantized:
@@ -208,17 +211,23 @@ class ModelMemory:
             return 12 * tokens * self._vocabulary
         positions = min(tokens, loss.slice_length(self._vocabulary, on_cpu=work.on_cpu))
         head = self._vocabulary * self._width
-        cast = 2 * head if work.is_half and self._spec.lora is None else 0
+        trains_in_half = work.is_half and self._spec.lora is None
+        cast = 2 * head if trains_in_half and not work.is_sharded else 0
         expanded = 4 * min(head, EXPANDED_MAX) if self._expands_base(work) else 0
         logits = (10 if work.is_half else 8) * positions * self._vocabulary
-        if cast and not work.checkpointing:  # the logits' gradients are kept, and the output layer's comes after them
+        if trains_in_half and not work.checkpointing:  # the logits' gradients are kept until the output layer's is made
             logits += max(0, 2 * tokens * self._vocabulary - 4 * head)
         return logits + 12 * tokens * self._width + cast + expanded
 
-    def _gathered_bytes(self) -> int:
-        """FSDP gathers the parameters outside the blocks and two blocks, each with its gradient."""
+    def _gathered_bytes(self, work: Workload) -> int:
+        """FSDP gathers the parameters outside the blocks and two blocks, each with its gradient.
+
+        In 16 bits those take half, but a gradient is also copied to float32 to be reduced. The blocks then take as much
+        as before, because their copies overlap. The other parameters are freed before theirs is made.
+        """
         sizes = by_block(self._tensors, _size)
-        return 8 * (sizes.pop("", 0) + sum(size for _, size in sizes.most_common(2)))
+        outside = (6 if work.is_half else 8) * sizes.pop("", 0)
+        return outside + 8 * sum(size for _, size in sizes.most_common(2))
 
     def _activations(self, work: Workload) -> Activations:
         data, guess = self._manifest.data, self._guess_activations(work)
@@ -226,7 +235,17 @@ class ModelMemory:
             return guess
         has_mask = data.chat is not None or 1 < self._setting("sliding_window") <= data.sequence_length
         kind = PassKind(data.sequence_length, work.is_half, has_mask, work.on_cpu, work.fused_attention)
-        return count_activations(self._spec, kind) or guess
+        kind = replace(kind, has_half_weights=work.is_half and work.is_sharded)
+        plain = count_activations(self._spec, kind) or guess
+        if not self._counts_as_compiled(work):
+            return plain
+        compiled = count_activations(self._spec, replace(kind, is_compiled=True)) or plain
+        return replace(compiled, largest=plain.largest)  # what is not saved still exists for a moment
+
+    def _counts_as_compiled(self, work: Workload) -> bool:
+        """Adapters, experts and convolutions may use kernels on the device that the count does not see."""
+        is_dense = all(len(each.shape) == 2 for each in self._matrices)
+        return work.compiled and is_dense and self._spec.lora is None and not work.on_cpu
 
     def _guess_activations(self, work: Workload) -> Activations:
         """Per token, autograd saves about 1.2 times the inputs and outputs of each matrix that the token passes."""

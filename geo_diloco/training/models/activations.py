@@ -49,12 +49,16 @@ class PassKind:
     has_mask: bool
     on_cpu: bool
     fused_attention: bool = True
+    has_half_weights: bool = False
+    """FSDP gathers all weights in 16 bits, so that the states between the layers have 16 bits too."""
+    is_compiled: bool = False
 
 
 def count_activations(spec: ModelSpec, kind: PassKind) -> Activations | None:
     """Measure the activations that a forward pass saves for one sequence.
 
-    Return None if the pass can't run on fake tensors, for example because it branches on their values.
+    Return None if the pass can't run on fake tensors, for example because it branches on their values, or if a layer
+    that is to be compiled does not give one graph.
     """
     return _count(json.dumps(spec.config, sort_keys=True), spec.lora, spec.frozen, kind)
 
@@ -67,8 +71,8 @@ def _count(config: str, lora: LoraSpec | None, frozen: tuple[str, ...] | None, k
     try:
         with _quiet():
             model = build_skeleton(ModelSpec(config=json.loads(config), lora=lora, frozen=frozen))
-            with fake_tensors, torch.enable_grad():
-                _use_fake_tensors(model, is_half=kind.is_half, has_base=lora is not None)
+            with fake_tensors, torch.enable_grad(), _partitioned(model) if kind.is_compiled else nullcontext():
+                _use_fake_tensors(model, kind, has_base=lora is not None)
                 return _trace(model, kind)
     except Exception:  # the model's code can raise anything
         return None
@@ -98,12 +102,35 @@ def _quiet() -> Iterator[None]:
         yield
 
 
-def _use_fake_tensors(model: nn.Module, *, is_half: bool, has_base: bool) -> None:
+@contextmanager
+def _partitioned(model: nn.Module) -> Iterator[None]:
+    """Let each layer save what it would if it were compiled, without generating kernels.
+
+    The partitioner decides which results the backward pass recomputes. It is private, so the import may fail.
+    """
+    from torch._dynamo.backends.common import aot_autograd
+    from torch._functorch.partitioners import min_cut_rematerialization_partition
+    from torch._inductor.decomposition import select_decomp_table
+
+    backend = aot_autograd(
+        fw_compiler=lambda graph, _: graph,
+        partition_fn=min_cut_rematerialization_partition,
+        decompositions=select_decomp_table(),
+    )
+    for layer in layers_of(model):
+        layer.forward = torch.compile(layer.forward, backend=backend, fullgraph=True, dynamic=False)
+    try:
+        yield
+    finally:
+        torch.compiler.reset()  # these graphs would count towards torch's limit for the real layers
+
+
+def _use_fake_tensors(model: nn.Module, kind: PassKind, *, has_base: bool) -> None:
     """Matrices get the dtype of the computation, so that autocast's copies of them are not counted as activations."""
     for module in model.modules():
         for name, each in list(module.named_parameters(recurse=False)):
             is_matrix = each.dim() > 1 and not isinstance(module, nn.Embedding)
-            is_cast = is_half and (is_matrix or (has_base and not each.requires_grad))
+            is_cast = kind.is_half and (is_matrix or kind.has_half_weights or (has_base and not each.requires_grad))
             fake = torch.empty(each.shape, dtype=torch.bfloat16 if is_cast else each.dtype)
             module.register_parameter(name, nn.Parameter(fake, each.requires_grad))
         for name, buffer in list(module.named_buffers(recurse=False)):

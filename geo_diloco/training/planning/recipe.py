@@ -71,6 +71,10 @@ FRAGMENT_PARAMETERS = 1_000_000
 """A model gets one fragment for this many trained parameters, because every round has a fixed cost for each learner."""
 SITE_GPU_FLOPS = 3.5e14
 """What is assumed of a site's GPU, such as an H100. `GPU_FLOPS` is that of a card at home."""
+NODE_GPUS = 8
+"""The GPUs that are assumed in each node of a larger site."""
+SITE_STEP_TOKENS = 65_536
+"""Sharing Muon does not shrink a GPU's step below this. Half the step doubles a site's traffic, for any model."""
 HELD_OUT_TOKENS = 1_000_000
 """No source of text holds out more. A measurement reads a few dozen sequences."""
 GPU_STEP_TOKENS = 8192
@@ -202,7 +206,7 @@ class Recipe:
         attention = 6 * widths * self.manifest.data.sequence_length
         operations = (6 * self.parameters + 4 * frozen + attention) * self.manifest.rules().tokens_per_step
         if self.manifest.inner.optimizer == "muon":
-            operations += muon_operations(model)
+            operations += muon_operations(model) // _muon_ranks(self.gpus or 1)
         flops = SITE_GPU_FLOPS if self.gpus else GPU_FLOPS if self.on_gpu else CPU_FLOPS
         return _rounded(max(STEP_SECONDS_MIN, operations / flops), 2)
 
@@ -569,7 +573,7 @@ def _new_settings(
     budget = _token_budget(parameters, corpus_tokens, step_tokens, wishes, continues=continues)
     use_muon = not continues and (on_gpu or parameters <= MUON_PARAMETERS_MAX)
     if use_muon and on_gpu:
-        step_tokens = _muon_step_tokens(base.model, parameters, budget // (wishes.learners * (wishes.gpus or 1)))
+        step_tokens = _muon_step_tokens(base.model, parameters, budget // wishes.learners, wishes.gpus or 1)
     while length > LENGTH_MIN and _is_too_long(length, corpus_tokens, base.data.heldout_share):
         length //= 2
     length = wishes.sequence_length or min(length, context_length(base.model) or length)
@@ -633,13 +637,19 @@ def muon_operations(model: ModelSpec) -> int:
     return MUON_ITERATIONS * sum(4 * short**2 * long + 2 * short**3 for short, long in shapes)
 
 
-def _muon_step_tokens(model: ModelSpec, parameters: int, learner_tokens: int) -> int:
+def _muon_step_tokens(model: ModelSpec, parameters: int, learner_tokens: int, gpus: int) -> int:
     """Double a GPU's step until Muon's share is small, as long as a learner still takes enough steps."""
-    wanted = muon_operations(model) / (MUON_SHARE * 6 * parameters)
+    alone = muon_operations(model) / (MUON_SHARE * 6 * parameters)
+    wanted = min(alone, max(SITE_STEP_TOKENS, alone / _muon_ranks(gpus)))
     tokens = GPU_STEP_TOKENS
-    while tokens < wanted and 2 * tokens * STEPS_ENOUGH <= learner_tokens:
+    while tokens < wanted and 2 * tokens * STEPS_ENOUGH <= learner_tokens // gpus:
         tokens *= 2
     return tokens
+
+
+def _muon_ranks(gpus: int) -> int:
+    """Return how many of a site's GPUs divide Muon's work. Under FSDP, each copy of the model has a node or more."""
+    return min(gpus, NODE_GPUS)
 
 
 def _choose_evaluation(

@@ -120,12 +120,18 @@ def fail_as_nccl_does() -> None:
     os._exit(0 if is_restart else 1)
 
 
+@pytest.mark.parametrize("restarted_by", ["torchrun", "parent"])
 @pytest.mark.parametrize("rendezvous", ["static", "c10d"])
-def test_restarted_ranks_do_not_see_the_key_of_an_earlier_nccl_error(rendezvous: str) -> None:
+def test_restarted_ranks_do_not_see_the_key_of_an_earlier_nccl_error(rendezvous: str, restarted_by: str) -> None:
+    """A group's member is the parent of its ranks, and torchrun does not learn of their restart."""
     port = free_port()
     options = f"--rdzv-backend={rendezvous}", f"--rdzv-endpoint=127.0.0.1:{port}", "--local-addr=127.0.0.1"
     code = f"from {__name__} import fail_as_nccl_does as f; f()"
-    with Torchrun(*options, "--max-restarts=1", "--no-python", PYTHON, "-c", code, port=port) as job:
+    restarts = {
+        "torchrun": ("--max-restarts=1", "--no-python"),
+        "parent": ("--no-python", "sh", "-c", '"$@" || "$@"', "sh"),
+    }
+    with Torchrun(*options, *restarts[restarted_by], PYTHON, "-c", code, port=port) as job:
         assert job.wait() == 0
         assert job.output.count("a restarted rank finds the key: False") == 2
 

@@ -99,3 +99,13 @@ def test_the_slurm_job_stops_its_step_and_requeues(tmp_path: Path, repository: P
         wait_until((tmp_path / "ready").exists, "srun")
         job.send_signal(signal.SIGUSR1)
         assert job.communicate(timeout=LIMIT_S)[0] == "left\nrequeue 7\n"
+
+
+def test_the_slurm_job_limits_the_threads_of_its_ranks_but_not_the_tokenizers(tmp_path: Path, repository: Path) -> None:
+    (tmp_path / "srun").write_text('#!/bin/sh\necho "OMP_NUM_THREADS=$OMP_NUM_THREADS $*"\n')
+    (tmp_path / "srun").chmod(0o755)
+    env = {"PATH": f"{tmp_path}:{os.environ['PATH']}", "SLURM_JOB_ID": "7", "SLURM_JOB_NUM_NODES": "2"}
+    command = ["bash", repository / "examples/slurm/multinode.sbatch", "invite.txt"]
+    words = subprocess.check_output(command, cwd=tmp_path, env=env, text=True).split()
+    assert "OMP_NUM_THREADS=4" in words
+    assert "--threads" not in words

@@ -106,9 +106,9 @@ def test_sites_are_planned_by_their_gpus_and_a_budget_in_tokens():
     job = "--model", "tiny", "--from-scratch", "--data", "tokens.bin", "--token-dtype", "uint16", "--learners", "3"
     manifest, said = init(*job, "--gpus", "8", "--tokens", "100B")
     assert (manifest.stop.tokens, manifest.adaptive.tokens, manifest.data.heldout_share) == (10**11, None, 0.001)
-    assert "a guessed 1.6 s per step" in said and "context of 1,024 tokens" in said and "--parallel fsdp" in said
+    assert "a guessed 1.4 s per step" in said and "context of 1,024 tokens" in said and "--parallel fsdp" in said
     interval, each = map(float, re.search(r"merge every (\d+) steps. Each sends ([\d.]+)", said).groups())
-    assert each == pytest.approx(1236 * 3.7 / (interval * 1.6), rel=0.01)
+    assert each == pytest.approx(1236 * 3.7 / (interval * 1.4), rel=0.01)
     assert float(re.search(r"syncer's site receives ([\d.]+)", said)[1]) == pytest.approx(3 * each, rel=0.01)
     assert float(re.search(r"uses one, it sends ([\d.]+)", said)[1]) == pytest.approx(6 * each, rel=0.01)
     assert 2.5 < float(re.search(r"about ([\d.]+) times as soon", said)[1]) < 3
@@ -118,7 +118,7 @@ def test_sites_are_planned_by_their_gpus_and_a_budget_in_tokens():
     assert "needs 1 server" in said
     planned = int(re.search(r"learners merge every (\d+) steps", said)[1])
     assert manifest.sync.interval_steps == pytest.approx(planned, abs=1) and planned > 200
-    assert "a guessed 1.8 s per step" in init(*job, "--gpus", "8", "--tokens", "100B", "--sequence-length", "8192")[1]
+    assert "a guessed 1.7 s per step" in init(*job, "--gpus", "8", "--tokens", "100B", "--sequence-length", "8192")[1]
 
 
 @pytest.mark.parametrize(

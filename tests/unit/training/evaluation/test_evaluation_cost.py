@@ -6,6 +6,7 @@ from geo_diloco.cli.fleet_text import evaluation_lines
 from geo_diloco.manifest import ModelSpec, RunManifest
 from geo_diloco.training.evaluation.cost import SLOW_S, evaluation_seconds
 from geo_diloco.training.planning.recipe import MUON_SHARE, Recipe, RecipeOptions, choose_settings, muon_operations
+from tests.support.families import REAL_SIZES
 
 LLAMA_1B = {
     "model_type": "llama",
@@ -37,6 +38,16 @@ def test_muon_is_a_small_and_counted_share_of_a_step():
     assert manifest.rules().tokens_per_step == 65_536
     adamw = replace(recipe, manifest=replace(manifest, inner=replace(manifest.inner, optimizer="adamw")))
     assert 1 < recipe.guess_step_seconds() / adamw.guess_step_seconds() < 1 + 2 * MUON_SHARE
+
+
+def test_the_gpus_of_a_site_share_muon_and_take_smaller_steps():
+    base = RunManifest(model=ModelSpec(config=REAL_SIZES["Llama-3.1-8B"]))
+
+    def step_tokens(gpus):
+        wishes = RecipeOptions(gpus=gpus, tokens=160 * 10**9)
+        return choose_settings(base, 8 * 10**9, 10**12, on_gpu=True, wishes=wishes).rules().tokens_per_step
+
+    assert [step_tokens(gpus) for gpus in (None, 2, 16)] == [262_144, 131_072, 65_536]
 
 
 def test_a_short_run_keeps_its_steps():
