@@ -14,7 +14,7 @@ from geo_diloco.errors import InterconnectError, RankError
 RESTART_ADVICE = "Restart all ranks to resume from the last checkpoint, or let torchrun do so with --max-restarts"
 CAUSE_CHARACTERS_MAX = 500
 _NCCL_ADVICE = (
-    "Set NCCL_DEBUG=INFO for details. Check that /dev/shm has room (Docker needs --shm-size or --ipc=host), that "
+    "Set NCCL_DEBUG=INFO for details. Check that /dev/shm has room (a container's is often too small), that "
     "NCCL_SOCKET_IFNAME names an interface that reaches the other nodes, and that each rank has its own working GPU"
 )
 _GLOO_ADVICE = (

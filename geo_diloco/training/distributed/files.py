@@ -49,7 +49,7 @@ class _Route(NamedTuple):
     """The ranks through which the bytes pass, beginning with rank 0."""
 
 
-class _Part(NamedTuple):
+class _FilePart(NamedTuple):
     """Bytes that some nodes append to their copy of a file."""
 
     file: str
@@ -104,7 +104,7 @@ class RankFiles:
         own = self._own_path(folder, name)
         held = _HeldError()
         if self._receivers:
-            parts: list[_Part] = []
+            parts: list[_FilePart] = []
             with held.catching(Exception):
                 if self._group.is_leader:
                     parts = list(self._parts_of(folder, find_readers()))
@@ -119,20 +119,20 @@ class RankFiles:
         self._raise_on_all(held)
         return own
 
-    def _parts_of(self, folder: Path, readers: Readers) -> Iterator[_Part]:
+    def _parts_of(self, folder: Path, readers: Readers) -> Iterator[_FilePart]:
         divided = {file for file, _ in readers}
         for path in _files_in(folder):
             name = path.relative_to(folder).as_posix()
             if name not in divided:
-                yield _Part(name, self._receivers, range(path.stat().st_size))
+                yield _FilePart(name, self._receivers, range(path.stat().st_size))
                 continue
             file = TensorSpans(path)
             nodes = {
                 tensor: self._receivers_for(readers.get((name, tensor), self.remote_ranks)) for tensor in file.spans
             }
             for node in self._receivers:
-                yield _Part(name, [node], file.header_of(tensor for tensor in nodes if node in nodes[tensor]))
-            yield from (_Part(name, nodes[tensor], span) for tensor, span in file.spans.items() if nodes[tensor])
+                yield _FilePart(name, [node], file.header_of(tensor for tensor in nodes if node in nodes[tensor]))
+            yield from (_FilePart(name, nodes[tensor], span) for tensor, span in file.spans.items() if nodes[tensor])
 
     def _receivers_for(self, ranks: Iterable[int]) -> list[int]:
         return sorted({self._receiver_of[rank] for rank in ranks if rank in self._receiver_of})
@@ -219,7 +219,7 @@ def _make_empty(folder: Path) -> None:
     folder.mkdir(parents=True)
 
 
-def _send_parts(folder: Path, parts: list[_Part], group: dist.ProcessGroup, held: _HeldError) -> None:
+def _send_parts(folder: Path, parts: list[_FilePart], group: dist.ProcessGroup, held: _HeldError) -> None:
     for part in parts:
         for start in range(0, len(part.content), CHUNK_BYTES):
             content = part.content[start : start + CHUNK_BYTES]

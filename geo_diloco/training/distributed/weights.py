@@ -162,19 +162,30 @@ class DistributedWeights:
                     part.copy_(_place(vector, *piece))
 
     def _send_pieces(self, fragment: int, vector: Tensor | None, own: Tensor, ranks: Sequence[int]) -> None:
-        """On rank 0, send these ranks their pieces of the vector. On those, receive them into `own`."""
-        requests: list[Any] = []
+        """On rank 0, send these ranks their pieces of the vector. On those, receive them into `own`.
+
+        Ranks with the same pieces pass them on to each other, so more copies of the model cost rank 0 nothing.
+        """
+        suppliers = _suppliers(self._pieces[fragment], ranks)
+        supplied = [rank for rank in ranks if suppliers[rank] == self._rank]
+        sends: list[Any] = []
         with rank_failures(), torch.inference_mode():
             if self._rank:
-                for tag, (_, part) in enumerate(self._staged_pieces(fragment, own), 1):
-                    requests.append(dist.irecv(part, 0, self._scatter_group, tag))
+                parts = dict(enumerate((part for _, part in self._staged_pieces(fragment, own)), 1))
+                supplier = suppliers[self._rank]
+                receives: dict[int, Any] = {
+                    tag: dist.irecv(part, supplier, self._scatter_group, tag) for tag, part in parts.items()
+                }
+                for tag, part in parts.items():
+                    receives[tag].wait()
+                    sends += [dist.isend(part, rank, self._scatter_group, tag) for rank in supplied]
             else:
                 places = {piece: _place(vector, *piece).contiguous() for piece in self._sources[fragment]}
-                for rank in ranks:
+                for rank in supplied:
                     for tag, piece in enumerate(self._pieces[fragment][rank], 1):
-                        requests.append(dist.isend(places[piece], rank, self._scatter_group, tag))
-            for request in requests:
-                request.wait()
+                        sends.append(dist.isend(places[piece], rank, self._scatter_group, tag))
+            for send in sends:
+                send.wait()
 
     def _is_direct(self, fragment: int) -> bool:
         """Whether this is rank 0 and holds the whole fragment, so that it needs no staging."""
@@ -222,6 +233,16 @@ def _sources(specs: tuple[TensorSpec, ...], by_rank: list[Pieces]) -> dict[tuple
         if count:
             raise ModelError(f"the shards of {spec.name!r} overlap or leave a gap; wrap the model alike on all ranks")
     return sources
+
+
+def _suppliers(by_rank: list[Pieces], ranks: Sequence[int]) -> dict[int, int]:
+    """Map each of these ranks to the last one before it that holds the same pieces, or else to rank 0."""
+    holders: dict[Pieces, int] = {}
+    suppliers = {}
+    for rank in ranks:
+        suppliers[rank] = holders.get(by_rank[rank], 0)
+        holders[by_rank[rank]] = rank
+    return suppliers
 
 
 def _place(vector: Tensor | None, spec: TensorSpec, region: Region) -> Tensor:

@@ -10,6 +10,9 @@ from unittest.mock import patch
 
 import pytest
 import torch
+import torch.distributed as dist
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
 
 from geo_diloco.numerics.fragments import layout_from_module
 from geo_diloco.training.distributed.group import RankGroup
@@ -68,6 +71,28 @@ def check_all(device: str) -> None:
 
 def test_four_ranks_read_and_write_every_placement() -> None:
     run_ranks(check_all, "cpu", ranks=4)
+
+
+def write_to_three_copies() -> None:
+    group = RankGroup.connect()
+    torch.manual_seed(0)
+    model = awkward()
+    layout = layout_from_module(model, num_fragments=1)
+    fully_shard(model, mesh=init_device_mesh("cpu", (3, 2), mesh_dim_names=("replicate", "shard")))
+    weights = DistributedWeights(model, group, MasterWeights(layout.bind(model)), layout)
+    vector = torch.randn(layout.num_elements[0])
+    with patch.object(dist, "isend", wraps=dist.isend) as isend:
+        weights.write(0, vector if group.is_leader else None)
+    sent = sum(call.args[0].numel() for call in isend.call_args_list)
+    assert sent == len(vector) if group.is_leader else sent < len(vector)
+    for spec in layout.of(0):
+        assert torch.equal(model.get_parameter(spec.name).full_tensor(), spec.view(vector))
+    group.barrier()
+    dist.destroy_process_group()
+
+
+def test_rank_0_sends_the_weights_once_for_any_number_of_copies() -> None:
+    run_ranks(write_to_three_copies, ranks=6)
 
 
 @pytest.mark.skipif(torch.cuda.device_count() < 2, reason="needs two CUDA devices")

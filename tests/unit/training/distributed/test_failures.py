@@ -27,7 +27,7 @@ def nccl_error(result, last_error, start="NCCL error in: /pytorch/torch/csrc/dis
 @pytest.mark.parametrize(
     ("error", "kind", "cause", "advice"),
     [
-        (nccl_error(SYSTEM, SHM), InterconnectError, f"(unhandled system error: {SHM})", "--shm-size"),
+        (nccl_error(SYSTEM, SHM), InterconnectError, f"(unhandled system error: {SHM})", "/dev/shm has room"),
         (nccl_error("invalid usage", INTERFACE), InterconnectError, f": {INTERFACE})", "NCCL_SOCKET_IFNAME"),
         (RuntimeError(f"NCCL Error 2: {SYSTEM}"), InterconnectError, "(unhandled system error)", "NCCL_DEBUG"),
         (nccl_error(REMOTE, CLOSED), RankError, f"({REMOTE}: {CLOSED})", "Restart"),
