@@ -19,7 +19,7 @@ import pytest
 
 from tests.support import costs, forks, prepared
 from tests.support import virtual_time as virtual
-from tests.support.tiers import CI_MATCHES, CI_TESTS, QUICK_PATHS, SLOW_PATHS, WEEKLY_CASES
+from tests.support.tiers import CI_MATCHES, CI_TESTS, QUICK_PATHS, SIMULATIONS, SLOW_PATHS, WEEKLY_CASES
 
 # Before the package binds it in default arguments. It is the real clock outside the `virtual_time` fixture.
 time.monotonic = virtual.monotonic
@@ -119,7 +119,7 @@ def pytest_itemcollected(item: pytest.Item) -> None:
     """Derive a test's marks. Long tests are distributed one by one, and the others by file."""
     if item.get_closest_marker("benchmark"):
         item.add_marker(pytest.mark.weekly)
-    if item.get_closest_marker("weekly"):
+    if item.get_closest_marker("weekly") or item.get_closest_marker("costly"):
         item.add_marker(pytest.mark.slow)
     if item.get_closest_marker("alone"):
         item.add_marker(pytest.mark.xdist_group("alone"))
@@ -135,6 +135,8 @@ def pytest_itemcollected(item: pytest.Item) -> None:
     if may_be_listed and (lines := CI_TESTS & {function, item.nodeid}):
         item.add_marker(pytest.mark.ci)
         item.config.stash.setdefault(CI_MATCHES, set()).update(lines)
+    if may_be_listed and item.nodeid.startswith(SIMULATIONS) and not item.get_closest_marker("costly"):
+        item.add_marker(pytest.mark.ci)
 
 
 def _keep_shard(config: pytest.Config, items: list[pytest.Item]) -> None:

@@ -120,7 +120,7 @@ def test_a_closed_output_pipe_is_not_an_error(repository: Path, command: str) ->
     assert (done.returncode, done.stderr) == (0, b"")
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_a_result_row_holds_the_key_loss_and_token_counts() -> None:
     cell = plan.Cell(arm="decoupled:H=8", tokens=8192, learners=2)
     row = run.run_one(cell, 1)

@@ -85,7 +85,7 @@ def test_only_the_first_task_may_exceed_the_time_budget(tmp_path: Path) -> None:
     assert len(path.read_text().splitlines()) == 1
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_a_failed_run_sets_the_exit_status(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -15,6 +15,8 @@ SLOW_PATHS = (
 )
 """All tests here are slow, apart from those in `QUICK_PATHS` that have no such mark."""
 QUICK_PATHS = ("tests/integration/test_stored_",)
+SIMULATIONS = "tests/sim/"
+"""Every slow test here gets the mark `ci` without being listed, unless it is `costly` or `weekly`."""
 _LINES = (Path(__file__).parent.parent / "ci.txt").read_text("utf-8").splitlines()
 CI_TESTS = frozenset(line for line in _LINES if line and not line.startswith("#"))
 """The slow functions and cases that get the mark `ci`."""

@@ -49,7 +49,7 @@ def test_the_simulation_matches_the_paper_and_is_stable_over_seeds() -> None:
     assert all(cell.outcome.uptime > 0.99 for cell in cells if cell.outcome.system.learners >= 4)
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_the_fit_reproduces_the_shipped_constants() -> None:
     told: list[str] = []
     fit = fit_times(FailureModel(), told.append)

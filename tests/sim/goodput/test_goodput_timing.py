@@ -121,7 +121,7 @@ def test_speeding_up_a_slow_fleet_does_not_change_the_result() -> None:
     assert scaled.participants == pytest.approx(real.participants, rel=0.1)
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_delays_much_shorter_than_a_step_exclude_nobody() -> None:
     shell = HandlerTimes(disk=(10, 40), codec=(15, 50), check=(5, 30), merge=(45, 100))
     hasty = replace(EQUAL, shell=shell, step_spread=0.1)
@@ -302,7 +302,7 @@ def peer_of(taping: SyncerRecorder, host: int) -> Any:
     return fake_peer(f"host {host}")
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_the_first_half_of_a_run_predicts_the_second(tmp_path: Path) -> None:
     fleet = replace(speeds(1.0, 0.8, 0.5, 0.2), params=800.0)  # as many as the simulator's fragments have elements
     taping, boot = run_of(fleet, seconds=240)

@@ -18,7 +18,7 @@ def arm(text: str, model: ModelName, tokens: int, num_learners: int = 2) -> Arm:
     return arms_from([text], base, num_learners=num_learners)[0]
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_every_kind_of_arm_learns_images_and_reports_accuracy() -> None:
     texts = ["decoupled:H=8,P=2", "diloco:H=8", "data-parallel"]
     arms = tuple(arm(text, "vit", 80 * 1024) for text in texts)

@@ -42,7 +42,7 @@ def largest_loss_increase(outcome: RunOutcome) -> float:
     return max(after - before for before, after in pairwise(loss for loss in losses if loss is not None))
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_a_momentum_limit_prevents_divergence_with_high_momentum_and_a_short_interval() -> None:
     plain = replace(
         small_manifest(tokens=4 * 120 * TOKENS_PER_STEP), model=transformer(), outer=OuterSpec(eta=0.7, mu=0.9)
@@ -154,7 +154,7 @@ def faulty_run_under_another_hash_seed() -> tuple[str, list[list[float | None]]]
     return digest, curve
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 def test_the_same_seed_gives_the_same_run_under_any_hash_seed() -> None:
     here = faulty_run(1)
     assert faulty_run_under_another_hash_seed() == here

@@ -50,7 +50,7 @@ def visited(seed: int) -> Visited:
     return Visited(manifest, fleet(*[STEP_MS] * NUM_LEARNERS), seed, num_points=1)
 
 
-@pytest.mark.slow
+@pytest.mark.costly
 @pytest.mark.parametrize("seed", [0, 1])
 def test_honest_visitors_are_never_rejected(seed: int) -> None:
     outcome = visited(seed).run()
