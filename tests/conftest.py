@@ -17,7 +17,7 @@ import hypothesis
 import psutil
 import pytest
 
-from tests.support import costs, forks, prepared
+from tests.support import costs, forks, pacing, prepared
 from tests.support import virtual_time as virtual
 from tests.support.tiers import CI_MATCHES, CI_TESTS, QUICK_PATHS, SIMULATIONS, SLOW_PATHS, WEEKLY_CASES
 
@@ -186,6 +186,16 @@ def pytest_runtest_protocol(item: pytest.Item) -> Iterator[None]:
     finally:
         fcntl.flock(shared_folder, fcntl.LOCK_UN)  # a forked child may still hold the descriptor
         os.close(shared_folder)
+
+
+@pytest.hookimpl(wrapper=True, specname="pytest_runtest_protocol")
+def pytest_runtest_protocol_paced(item: pytest.Item) -> Iterator[None]:
+    """Pace the learners of a test with the mark `paced`, and those of the shared fixtures that it sets up."""
+    with pytest.MonkeyPatch.context() as patch:
+        if item.get_closest_marker("paced"):
+            pacing.install()
+            patch.setenv(pacing.VARIABLE, str(Path(os.environ[prepared.FOLDER_VARIABLE], f"unpaced-{os.getpid()}")))
+        return (yield)
 
 
 @pytest.hookimpl(wrapper=True)

@@ -75,12 +75,14 @@ class ShortRun:
 
 
 @pytest.mark.parametrize("stop", [f"tokens = {5 * STEP_TOKENS}", "minutes = 0.05", "commits = 6"])
+@pytest.mark.paced
 def test_every_step_of_a_short_run_is_in_the_export(tmp_path, stop):
     run = ShortRun(tmp_path, stop, num_learners=1)
     assert run.exported_steps == pytest.approx([len(run.steps)] * len(run.exported_steps), abs=0.01)
     assert run.status["tokens_total"] == len(run.steps) * STEP_TOKENS
 
 
+@pytest.mark.paced
 def test_eight_learners_stop_at_a_budget_of_100_steps_and_their_work_is_in_the_export(tmp_path):
     run = ShortRun(tmp_path, f"tokens = {100 * STEP_TOKENS}", num_learners=8, interval_steps=1000)
     """Only closing rounds merge here. On a busy machine, an ordinary round misses learners and estimates their share.

@@ -21,7 +21,7 @@ from tests.support.process_run import Run, check_agreement, check_nothing_left, 
 from tests.support.process_run import run as run
 from tests.support.waiting import LIMIT_S
 
-pytestmark = [pytest.mark.integration, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(900), pytest.mark.paced]
 
 
 @pytest.mark.slow

@@ -16,7 +16,7 @@ from tests.support.script_runs import script_manifest
 from tests.support.threaded_peers import ThreadedPeer, ThreadedServer, health_of
 from tests.support.waiting import wait_until
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.paced]
 
 SWEEP = script_manifest().sync.num_fragments
 

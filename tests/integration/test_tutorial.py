@@ -15,7 +15,7 @@ from tests.support.forks import FORK_CHILDREN, PYTHON
 from tests.support.net.tinyproxy import require_network_tools
 from tests.support.peers import Peers
 
-pytestmark = [pytest.mark.integration, pytest.mark.slow]
+pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.paced]
 
 PROGRAMS = {"geo-diloco": [PYTHON, "-m", "geo_diloco"], "python": [PYTHON]}
 

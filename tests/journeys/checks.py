@@ -18,7 +18,7 @@ from tests.journeys import gguf, models, reference, script, task
 from tests.journeys.run import SEQUENCE_LENGTH
 
 IMPROVEMENT_MIN = 0.7
-"""The part of the plain loop's improvement that a run must reach. A busy host merges less often, which costs some."""
+"""The part of the plain loop's improvement that a run must reach."""
 
 
 class Export:

@@ -13,6 +13,8 @@ class Choice:
     name: str
     cost: float = field(default=0, kw_only=True)
     """Roughly the processor seconds that it adds to a journey. A costly value is used only where a pair needs it."""
+    step_ms: int = field(default=0, kw_only=True)
+    """The least duration of a step, for a value whose subject is time."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -163,7 +165,7 @@ TABLE = {
         Network("open"),
         Network("private", init_flags=("--private",)),
         Network("relay", init_flags=("--private",), has_relay=True),
-        Network("thin", join_flags=("--max-up", "192kbit")),
+        Network("thin", join_flags=("--max-up", "192kbit"), step_ms=80),
         Network("group", is_group=True, cost=3),
     ],
     "output": [
@@ -190,13 +192,13 @@ UNPAIRED = [
     Machine("gpu", has_gpu=True),
     Machine("streaming", streams=True),
     Output("gguf", lambda run: run.root / run.syncer, to_gguf=True),
-    Network("thinnest", join_flags=("--max-up", "64kbit")),
+    Network("thinnest", join_flags=("--max-up", "64kbit"), step_ms=80),
     Network("finetune", is_group=True, uses_finetune=True),
     Network("internet", is_group=True, uses_finetune=True),
     Fleet("2", 2, epochs=3),
     Fleet("8", 8, epochs=6),
     Training("defaults", 0.0015, has_defaults=True, init_flags=("--lora",)),
-    Midway("founder_asleep", events.suspend_founder),
+    Midway("founder_asleep", events.suspend_founder, step_ms=80),
     Midway("site_crashed", events.crash_site),
     Midway("steered", events.steer),
     Data("copied", "jsonl", task.write_text, is_chat=False, is_copied=True),
@@ -205,14 +207,16 @@ UNPAIRED = [
 ]
 """Values that only named journeys use, because their pairs would add little or cost too much."""
 
+UNPACED = "calm-llama_bf16-default-scratch-text-open-syncer_folder-8"
+"""Its eight learners never wait for merges, which are therefore late on a busy host. That has exposed real faults."""
+
 PINNED = [
     # The README's fine-tune, on a base model.
     "calm-gemma3_base-default-lora-csv-relay-syncer_folder-3",
     # The stop token must outlast a run that has no chats.
     "founder_killed-gemma3_base-frugal-continued-text-private-invite-1",
     "learner_killed-llama_bf16-default-lora-messages-private-best-8",
-    # Eight learners from scratch, whose merges are late on a busy host.
-    "calm-llama_bf16-default-scratch-text-open-syncer_folder-8",
+    UNPACED,
     "steered-llama_bf16-default-scratch-text-relay-syncer_folder-8",
     # Sites that keep their data. After the takeover, the first serves its copy to the member that has none.
     "takeover-llama_bf16-fsdp-scratch-copied-group-syncer_folder-3",
@@ -346,6 +350,15 @@ class Journey:
             return DEFAULT_EPOCHS
         model_factor = min(self.model.epoch_factor, self.training.model_factor_max)
         return self.fleet.epochs * model_factor * self.training.epoch_factor
+
+    @property
+    def step_ms(self):
+        return max(self.midway.step_ms, self.network.step_ms)
+
+    @property
+    def is_paced(self):
+        """Whether the learners wait for merges. No link would be too thin for a learner that waits for it."""
+        return not self.network.step_ms and str(self) != UNPACED
 
     @property
     def adapts_router(self):

@@ -18,6 +18,8 @@ import threading
 import time
 from pathlib import Path
 
+from tests.support import pacing
+
 STEPS_VARIABLE = "JOURNEY_STEPS"
 """Names a learner's file of steps, which has a line with the tokens of each, and a 0 whenever it is ready."""
 ALLOWANCE_FILE = "allowance"
@@ -47,6 +49,7 @@ def limit_training(steps):
         from geo_diloco.training.learner import step_size
 
         step_size.THROUGHPUT_MIN = 0.0
+    pacing.install()  # only a fork has done it already
     step = Learner.step
     wait_if_paused = Learner.wait_if_paused
     is_ready = False

@@ -8,6 +8,7 @@ import time
 from geo_diloco.node import list_snapshots
 from geo_diloco.node.services.setbacks import OUTAGE_MS
 from tests.journeys import command
+from tests.support import pacing
 
 
 def nothing(run):
@@ -39,7 +40,8 @@ def suspend_founder(run):
     run.processes[run.founder].send_signal(signal.SIGSTOP)
     try:
         run.allow(math.inf)
-        time.sleep(OUTAGE_MS / 1000 + 1)
+        with pacing.lifted():
+            time.sleep(OUTAGE_MS / 1000 + 1)
         run.allow(0)
     finally:
         run.processes[run.founder].send_signal(signal.SIGCONT)

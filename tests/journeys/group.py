@@ -15,7 +15,7 @@ from geo_diloco.errors import DirectoryError, RunDirError
 from geo_diloco.node import folder_status
 from geo_diloco.node.control.channel import send_request
 from tests.journeys import command, task
-from tests.journeys.run import HELD_AT, MIDWAY, PACE_MS, Refused, Run
+from tests.journeys.run import HELD_AT, MIDWAY, Refused, Run
 from tests.support.forks import FORK_CHILDREN, REPOSITORY
 from tests.support.ports import free_port
 from tests.support.torchrun import AGENT
@@ -40,7 +40,6 @@ class GroupRun(Run):
 
     def variables_of(self, name):
         own = {"XDG_STATE_HOME": str(self.state_of(name).parent), command.STEPS_VARIABLE: str(self._steps(name))}
-        own["GEO_DILOCO_PACE_MS"] = str(PACE_MS)
         return self._environment | own | {command.GROUP_VARIABLE: "1", "PYTHONPATH": str(REPOSITORY)}
 
     def begin(self, name, *arguments, variables=None, code=REPOSITORY, module=command, launcher=()):

@@ -26,8 +26,6 @@ PLANNED_EPOCHS = 3
 """`init` plans at least 100 steps. The journey then sets its fleet's budget, which may be lower."""
 SEQUENCE_LENGTH = 80
 """With the default, a step would be one sequence, which ranks and micro-batches cannot divide."""
-PACE_MS = 80
-"""A tiny model's step would otherwise be shorter than a round, and many times longer on a busy host."""
 MIDWAY = 0.25
 """The part of the budget after which the midway event begins."""
 HELD_AT = 0.45
@@ -61,6 +59,8 @@ class Run(Peers):
         }
         if journey.training.has_defaults:
             self._environment[command.SPLITS_VARIABLE] = "1"
+        if journey.step_ms:
+            self._environment["GEO_DILOCO_PACE_MS"] = str(journey.step_ms)
         if journey.machine.has_gpu:
             self._environment |= {command.GPU_VARIABLE: "1", "SIMULATED_DEVICE_BFLOAT16": "0"}
 
@@ -262,9 +262,7 @@ class Run(Peers):
         variables = {command.STEPS_VARIABLE: str(self._steps(name))}
         if self.streams(name):
             variables[command.STREAMS_VARIABLE] = "1"
-        flags = ["--run-dir", name, "--device", "cpu", "--pace", PACE_MS]
-        if journey.data.is_script:
-            flags = [name, "--pace-ms", PACE_MS]
+        flags = [name] if journey.data.is_script else ["--run-dir", name, "--device", "cpu"]
         flags += [*journey.training.join_flags, *journey.network.join_flags]
         if journey.data.stays_on_site:
             flags += ["--data-dir", self._site_data(name)]

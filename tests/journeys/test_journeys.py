@@ -7,6 +7,8 @@ from tests.journeys.choices import FINETUNED, Journey
 from tests.journeys.group import FinetuneRun, GroupRun, InternetRun
 from tests.journeys.run import Refused, Run, earlier_adapter
 
+JOURNEYS = [*cases.journeys(cases.SEED), *map(Journey.named, FINETUNED)]
+
 
 def starting_point(journey):
     base = models.model_folder(journey.model)
@@ -38,10 +40,14 @@ def export(run):
     return [run.root / name for name in forms]
 
 
+def case_of(journey):
+    return pytest.param(journey, id=str(journey), marks=pytest.mark.paced if journey.is_paced else ())
+
+
 @pytest.mark.slow
 @pytest.mark.integration
 @pytest.mark.filterwarnings("ignore:Found unexpected adapter keys")  # Qwen3.5's has the names of two classes
-@pytest.mark.parametrize("journey", [*cases.journeys(cases.SEED), *map(Journey.named, FINETUNED)], ids=str)
+@pytest.mark.parametrize("journey", [case_of(each) for each in JOURNEYS])
 def test_journey(journey, tmp_path):
     with run_of(journey, tmp_path) as run:
         try:

@@ -20,7 +20,7 @@ from tests.journeys import checks
 from tests.journeys.choices import Journey
 from tests.journeys.group import GroupRun
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.slow, pytest.mark.paced, pytest.mark.timeout(1800)]
 
 JOURNEY = Journey.named("calm-llama_bf16-fsdp-scratch-copied-group-syncer_folder-3")
 RELAYS = ("relay0", "relay1")
@@ -97,10 +97,15 @@ def test_a_run_is_steered_loses_its_syncer_cools_down_and_goes_on(tmp_path):
         rate = run.until(lambda status: status["heldout"][-1][1] < 3, "a low loss")["rules"]["learning_rate"]["value"]
         good = int(run.command("snapshots", "founder", "--keep").split("snapshot ")[1].split()[0])
 
+        # The learners rest while a slow command runs. Much work at this rate would get them excluded.
+        run.allow(0)
         run.command("amend", "founder", "--set", "learning_rate=5")
+        run.allow(math.inf)
         assert "asyncio.txt" in run.until(lambda status: status["loss_files"], "the spike")["loss_files"]
+        run.allow(0)
         run.command("amend", "founder", "--set", f"learning_rate={rate}", "--set", "exclude=logging.txt")
         assert "asyncio.txt" in run.command("rollback", "founder", "--snapshot", good, "--yes")
+        run.allow(math.inf)
 
         assert run.stop(RELAYS[0], signal.SIGKILL)
         before = run.until(lambda status: status["rollback"] and not status["loss_warning"], "the recovery")

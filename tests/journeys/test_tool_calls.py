@@ -17,13 +17,13 @@ from geo_diloco.training.chat.prompting import Prompting
 from geo_diloco.training.gguf.launch import prepare_launch
 from tests.journeys import checks, gguf
 from tests.journeys.choices import Data, Journey, Machine
+from tests.journeys.group import FinetuneRun
 from tests.journeys.run import Run
-from tests.journeys.test_verdict import UnpacedRun
 from tests.support.chats import COLOURS, WORDS, chat_tokenizer, published_template, save_chat_model, turns, write_chats
 from tests.support.ollama import ollama_server
 from tests.support.releases import RELEASE_013
 
-pytestmark = [pytest.mark.slow, pytest.mark.integration]
+pytestmark = [pytest.mark.slow, pytest.mark.integration, pytest.mark.paced]
 
 JOURNEY = Journey.named("calm-llama_wide-default-defaults-messages-finetune-syncer_folder-1")
 TOOLS = [{"type": "function", "function": {"name": "paint"}}]
@@ -100,7 +100,7 @@ def test_calls_are_scored_and_made(tmp_path, capsys):
     test = write_dialogues(tmp_path / "test.jsonl", unseen.items())
     cut = write_chats(tmp_path / "cut.jsonl", [dialogue(*each)[:2] for each in unseen.items()], tools=TOOLS)
     model = tmp_path / "model"
-    with UnpacedRun(tmp_path, JOURNEY, base) as run:
+    with FinetuneRun(tmp_path, JOURNEY, base) as run:
         write_dialogues(tmp_path / "rows.jsonl", colours.items())
         plan = "--no-lora", "--epochs", 10, "--learning-rate", 0.005
         run.finetune("model", *plan, "--chat-template", "chatml", "--test-data", test)

@@ -11,19 +11,13 @@ from tests.journeys.group import FinetuneRun
 JOURNEY = Journey.named("calm-llama_wide-default-defaults-messages-finetune-syncer_folder-1")
 
 
-class UnpacedRun(FinetuneRun):
-    """A single learner has nobody to keep step with."""
-
-    def variables_of(self, name):
-        return super().variables_of(name) | {"GEO_DILOCO_PACE_MS": "0"}
-
-
 @pytest.mark.slow
 @pytest.mark.integration
+@pytest.mark.paced
 def test_a_model_that_has_learned_its_answers_is_kept(tmp_path):
     training, unseen = task.predictable_examples()
     base = models.model_folder(JOURNEY.model)
-    with UnpacedRun(tmp_path, JOURNEY.with_test_data(tmp_path, unseen), base) as run:
+    with FinetuneRun(tmp_path, JOURNEY.with_test_data(tmp_path, unseen), base) as run:
         task.write_messages(tmp_path / "rows.jsonl", training)
         run.finetune("model")
         run.wait_ready(run.learners)

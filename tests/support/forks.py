@@ -36,6 +36,8 @@ from pathlib import Path
 
 import psutil
 
+from tests.support import pacing
+
 PYTHON = os.path.join(os.path.dirname(sys.executable), ".", os.path.basename(sys.executable))
 FORK_CHILDREN = "-Xfork_children"
 """An option for `PYTHON`: the processes that the program starts with `sys.executable` are forks too."""
@@ -341,6 +343,8 @@ def _become(caller, request_file, namespace, *streams):
     if request["forks_children"]:
         _serve_children(request["has_package"])
     sys.path[:0] = request["path"]
+    if pacing.VARIABLE in os.environ:
+        pacing.install()
     if request["watchdog"]:
         os.execv = _run_watched
         return [*request["watchdog"], PYTHON, *request["words"]]

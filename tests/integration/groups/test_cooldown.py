@@ -10,7 +10,7 @@ from tests.journeys import checks
 from tests.journeys.group import FinetuneRun
 from tests.support.small_group import FIRST, base_of, with_machines
 
-pytestmark = [pytest.mark.integration, pytest.mark.slow]
+pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.paced]
 
 
 def test_an_owner_that_was_away_extends_from_before_the_cooldown(tmp_path):

@@ -21,7 +21,7 @@ from tests.support.ports import free_port
 from tests.support.releases import RELEASE_060
 from tests.support.small_group import FIRST, base_of, with_machines
 
-pytestmark = [pytest.mark.integration, pytest.mark.slow]
+pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.paced]
 
 SECOND = Journey.named("calm-gpt2_fp32-default-lora-messages-finetune-syncer_folder-3")
 IDLE_BYTES_MAX = 150e6
@@ -162,7 +162,7 @@ def test_a_groups_run_takes_a_released_learner_and_a_standby_while_a_second_fine
         flags = "--no-train", "--relay", relay, "--host", "127.0.0.1", "--port", 0, "--run-dir", "standby"
         run.begin("standby", "join", run.folder / "invite.txt", *flags)
         steps = {command.STEPS_VARIABLE: str(tmp_path / "old.steps")}
-        arguments = "join", run.folder / "invite-learner.txt", "--run-dir", "old", "--pace", 80
+        arguments = "join", run.folder / "invite-learner.txt", "--run-dir", "old"
         Run.begin(run, "old", *arguments, variables=steps, code=_code_of(RELEASE_060))
         run.wait(lambda: run._starts_of("old"), "the released learner")
         run.wait(lambda: any(each["stored_seq"] is not None for each in _standbys(run)), "the standby")

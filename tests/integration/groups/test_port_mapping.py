@@ -68,6 +68,7 @@ def home(tmp_path):
         yield Home(network, run)
 
 
+@pytest.mark.paced
 def test_a_member_trains_through_ports_that_are_mapped_only_meanwhile(home):
     run = home.run
     home.start_router()

@@ -13,7 +13,7 @@ from tests.journeys.group import FinetuneRun
 from tests.support.ports import free_port
 from tests.support.small_group import FIRST, base_of, with_machines
 
-pytestmark = [pytest.mark.integration, pytest.mark.slow]
+pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.paced]
 
 
 def commits_of(run):

@@ -60,6 +60,7 @@ def check_example(founder: Founder, output: str, tokens_per_step: int) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["05_accelerate.py", "07_trainer.py"])
+@pytest.mark.paced
 def test_example(name: str, repository: Path, founder: Founder, capsys: pytest.CaptureFixture[str]) -> None:
     runpy.run_path(str(repository / "examples" / name))["main"](founder.invite)
     check_example(founder, capsys.readouterr().out, 512)
@@ -73,6 +74,7 @@ def test_example(name: str, repository: Path, founder: Founder, capsys: pytest.C
         pytest.param("07_trainer.py", 1024, marks=pytest.mark.slow),
     ],
 )
+@pytest.mark.paced
 def test_example_on_two_ranks(name: str, tokens_per_step: int, repository: Path, founder: Founder) -> None:
     with Torchrun(repository / "examples" / name, founder.invite, env={"CUDA_VISIBLE_DEVICES": ""}) as job:
         assert job.wait() == 0
@@ -80,6 +82,7 @@ def test_example_on_two_ranks(name: str, tokens_per_step: int, repository: Path,
 
 
 @pytest.mark.slow
+@pytest.mark.paced
 def test_fsdp2_example_on_one_rank(repository: Path, founder: Founder) -> None:
     example = repository / "examples" / "06_fsdp2.py"
     with Torchrun(example, founder.invite, ranks=1, env={"CUDA_VISIBLE_DEVICES": ""}) as job:

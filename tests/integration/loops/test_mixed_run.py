@@ -17,7 +17,7 @@ from tests.support.process_run import Run, check_agreement, check_tapes
 from tests.support.torchrun import Torchrun
 from tests.support.without_dht import without_dht as without_dht
 
-pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(900), pytest.mark.paced]
 
 
 class ScriptRun(Run):

@@ -62,6 +62,7 @@ def running(work, invite, **settings):
                 future.result()
 
 
+@pytest.mark.paced
 def test_a_short_run_is_scraped_and_logged(tmp_path):
     with found(tmp_path, commits=2, metrics=free_port()) as founder:
         url = founder.metrics_url

@@ -20,7 +20,7 @@ from tests.support.scraping import fetch, role, samples
 from tests.support.small_group import FIRST, base_of, with_machines
 from tests.support.tensorboard_logs import read
 
-pytestmark = [pytest.mark.integration, pytest.mark.slow, needs_chromium]
+pytestmark = [pytest.mark.integration, pytest.mark.slow, needs_chromium, pytest.mark.paced]
 CURVES = ("loss", "tokens_per_second", "learning_rate", "gradient_norm")
 
 

@@ -218,6 +218,7 @@ def run(tmp_path: Path) -> Iterator[Run]:
 
 
 @pytest.mark.slow
+@pytest.mark.paced
 def test_a_run_with_lying_peers_finishes_correctly(run: Run, tmp_path: Path) -> None:
     run.start_founder()
     run.start_learner(1)

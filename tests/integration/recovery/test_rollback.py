@@ -26,7 +26,7 @@ from tests.fixtures.generate import MANIFEST
 from tests.support.small_run import Trainer, command, found, join
 from tests.support.waiting import wait_until
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.paced]
 
 
 def best(folder: Path) -> dict[str, Any]:

@@ -13,7 +13,7 @@ from geo_diloco.runtime.wire.status import RunStatus
 from tests.support.commands import CLI
 from tests.support.owner import Owner, until
 
-pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(300), pytest.mark.paced]
 
 
 def test_watch_follows_a_change_of_syncer_to_the_end(tmp_path, request):

@@ -13,7 +13,7 @@ from tests.support.forks import PYTHON
 from tests.support.peers import Peers
 from tests.support.tiers import weekly
 
-pytestmark = [pytest.mark.integration, pytest.mark.slow]
+pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.paced]
 
 MODEL = "EleutherAI/pythia-14m"
 CITIES = ("Lima", "Oslo", "Rome", "Paris", "Cairo", "Delhi", "Tokyo", "Berlin")

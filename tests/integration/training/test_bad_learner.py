@@ -17,7 +17,7 @@ from geo_diloco.protocol.messages import Commit
 from tests.support.forks import PYTHON
 from tests.support.process_run import Run, check_agreement
 
-pytestmark = [pytest.mark.integration, pytest.mark.timeout(900), pytest.mark.slow]
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(900), pytest.mark.slow, pytest.mark.paced]
 
 BAD_JOIN = """
 import runpy, sys, torch

@@ -9,7 +9,7 @@ from geo_diloco.node import amend, export, replay
 from tests.support.digits_cnn import accuracy, digits_cnn
 from tests.support.peers import Peers
 
-pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(900), pytest.mark.paced]
 pytest.importorskip("sklearn")
 
 MANIFEST = """\

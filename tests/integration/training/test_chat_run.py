@@ -46,6 +46,7 @@ def mixture(folder):
 
 
 @pytest.mark.slow
+@pytest.mark.paced
 def test_a_script_gets_masked_batches_and_the_status_each_sources_loss(tmp_path):
     with (
         geo_diloco.found(mixture(tmp_path), run_dir=tmp_path / "founder", port=0) as founder,
@@ -79,6 +80,7 @@ def test_a_script_gets_masked_batches_and_the_status_each_sources_loss(tmp_path)
 
 
 @pytest.mark.slow
+@pytest.mark.paced
 def test_the_sft_trainer_example_lowers_the_heldout_loss(repository, tmp_path):
     manifest = replace(mixture(tmp_path), stop=StopSpec(commits=20))
     with geo_diloco.found(manifest, run_dir=tmp_path / "founder", port=0) as founder:

@@ -81,6 +81,7 @@ def check_export(folder, base, manifest):
     assert heldout_loss(trained.float(), batches) < heldout_loss(base, batches) - 0.5
 
 
+@pytest.mark.paced
 def test_a_learner_fits_a_small_card_pauses_resumes_and_returns_with_another_precision(tmp_path):
     base, manifest = lora_run(tmp_path, layers=5)
     folder, log = tmp_path / "learner", tmp_path / "learner.log"
@@ -105,6 +106,7 @@ def test_a_learner_fits_a_small_card_pauses_resumes_and_returns_with_another_pre
     check_export(tmp_path, base, manifest)
 
 
+@pytest.mark.paced
 def test_a_card_too_small_for_four_bits_streams_the_base_through_a_pause(tmp_path):
     base, manifest = lora_run(tmp_path, layers=10)
     log = tmp_path / "learner.log"
@@ -116,17 +118,18 @@ def test_a_card_too_small_for_four_bits_streams_the_base_through_a_pause(tmp_pat
         subprocess.run([*CLI, "pause", tmp_path / "learner"], check=True)
         wait_until(lambda: "paused:" in log.read_text(), "the pause")
         subprocess.run([*CLI, "resume", tmp_path / "learner"], check=True)
-        amend(str(tmp_path / "founder"), [f"stop.commits={founder.status()['commits'] + 8}"])
+        amend(str(tmp_path / "founder"), [f"stop.commits={founder.status()['commits'] + 16}"])
         assert process.wait() == 0
     assert "not freed" not in log.read_text()
     check_export(tmp_path, base, manifest)
 
 
 @pytest.mark.parametrize(("parallel", "dtype"), [("fsdp", "auto"), ("ddp", "float16")])
+@pytest.mark.paced
 def test_two_gpus_take_two_batches_in_half_precision(tmp_path, monkeypatch, parallel, dtype):
     """They also measure and answer for the founder."""
     monkeypatch.setattr("geo_diloco.training.evaluation.cost.LARGE_PARAMETERS", 0)
-    base, manifest = lora_run(tmp_path, stop=StopSpec(commits=12))
+    base, manifest = lora_run(tmp_path, stop=StopSpec(commits=24))
     with geo_diloco.found(manifest, run_dir=tmp_path / "founder") as founder:
         flags = ("--run-dir", tmp_path / "learner", "--parallel", parallel, "--dtype", dtype)
         with Torchrun(*ON_DEVICE, "join", founder.invite, *flags, env={"SIMULATED_DEVICE_COUNT": "2"}) as job:

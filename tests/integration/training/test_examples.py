@@ -21,6 +21,7 @@ _LOSS = re.compile(r"held-out (?:loss|.*?) of Theta ([0-9.]+)")
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["02_dense.py", *weekly("03_mixture_of_experts.py", "04_vision.py")])
+@pytest.mark.paced
 def test_each_model_family_learns(repository: Path, name: str) -> None:
     """These are the examples at their full length. test_published_code.py runs each for a few steps."""
     losses = [float(loss) for loss in _LOSS.findall(example(repository, name))]
@@ -29,6 +30,7 @@ def test_each_model_family_learns(repository: Path, name: str) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.paced
 def test_the_vision_language_model_learns_captions_and_text(repository):
     said = example(repository, "09_vision_language.py")
     assert float(re.findall(r"caption accuracy: (.*)", said)[0]) > 0.8

@@ -125,6 +125,7 @@ def test_a_local_folder_in_the_manifest_is_not_read(tmp_path, hub):
 
 
 @pytest.mark.slow
+@pytest.mark.paced
 def test_a_run_on_a_local_base_resumes_and_exports(tmp_path, monkeypatch):
     (tmp_path / "input.txt").write_text(SHORT_TEXT)
     base, home = save_folder(tmp_path / "base"), tmp_path / "founder"

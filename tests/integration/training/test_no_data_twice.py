@@ -17,7 +17,7 @@ from geo_diloco.training.data.tokens import _open_source
 from tests.support.elected_run import ElectedRun
 from tests.support.tiers import weekly
 
-pytestmark = [pytest.mark.integration, pytest.mark.timeout(1800), pytest.mark.slow]
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(1800), pytest.mark.slow, pytest.mark.paced]
 
 LENGTH = 64
 NUM_LINES = 60_000

@@ -17,7 +17,7 @@ from tests.support.forks import PYTHON
 from tests.support.peers import Peers
 from tests.support.without_dht import without_dht as without_dht
 
-pytestmark = [pytest.mark.integration, pytest.mark.slow]
+pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.paced]
 
 
 def command(*arguments):

@@ -136,6 +136,7 @@ def test_a_merge_is_adopted_only_before_new_completions_are_sampled(tmp_path, re
     assert events == ["sample", prompts] * 3
 
 
+@pytest.mark.paced
 def test_a_collapsed_reward_is_reported_and_its_remedy_works(tmp_path):
     chance = random.Random(0)
     with script_run(tmp_path, "--maximize", "reward") as invite, geo_diloco.join(invite, pace_ms=20) as peer:

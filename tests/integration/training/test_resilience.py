@@ -51,6 +51,7 @@ def check_tokens(folder: Path, learner: Learner) -> None:
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("direct_peers")
+@pytest.mark.paced
 def test_leaving_hands_in_everything_once_and_nan_loses_only_unmerged_work(invite: str, tmp_path: Path) -> None:
     folder = tmp_path / "learner"
     with geo_diloco.join(invite, run_dir=folder, pace_ms=10) as peer:

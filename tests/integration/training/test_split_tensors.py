@@ -18,7 +18,7 @@ from geo_diloco.numerics import fragments
 from geo_diloco.runtime.storage.chain import read_entries
 from geo_diloco.training.evaluation.heldout import Evaluator
 
-pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("direct_peers")]
+pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("direct_peers"), pytest.mark.paced]
 MANIFEST = """
 data = { sequence_length = 16, batch_size = 4 }
 inner = { warmup_steps = 0 }
