@@ -121,6 +121,7 @@ def test_a_released_learner_reads_a_new_mixture_in_the_same_order(tmp_path):
     assert max(Counter(rows).values()) == 1
 
 
+@pytest.mark.paced
 def test_a_cooldown_survives_a_failover_and_an_extension_goes_on_from_before_it(tmp_path):
     write_run(tmp_path, 1, 1)
     founder = tmp_path / "founder"
@@ -153,6 +154,7 @@ def test_a_cooldown_survives_a_failover_and_an_extension_goes_on_from_before_it(
 
     assert rates[0] == RATE and rates[-1] < 0.05 * RATE and all(later <= earlier for earlier, later in pairwise(rates))
     commits = [each for each in read_entries(founder / "chain.jsonl") if each.kind == "commit"]
+    assert end["tokens_total"] == pytest.approx(mark + 32_000, abs=500)
     at_budget = [each for each in commits[: end["commits"]] if each.tokens_total >= mark + 32_000]
     assert at_budget == [each for each in commits[: end["commits"]] if each.progress == 1]
     assert 1 <= len(at_budget) <= 5  # then each of two fragments may have an open round, and has a closing one
@@ -164,6 +166,7 @@ def test_a_cooldown_survives_a_failover_and_an_extension_goes_on_from_before_it(
     assert_replays(tmp_path, "founder", "standby", "learner")
 
 
+@pytest.mark.paced
 def test_after_a_spike_the_files_are_named_and_one_is_left_out(tmp_path):
     write_run(tmp_path, 1, 0, 0)
     founder = tmp_path / "founder"
