@@ -11,6 +11,10 @@ from tests.journeys import command
 from tests.support import pacing
 
 
+def _kept_snapshots(run):
+    return [each["snapshot"] for each in list_snapshots(run.root / "founder") if each["kept_tokens"]]
+
+
 def nothing(run):
     pass
 
@@ -93,9 +97,11 @@ def roll_back(run):
         offered = best()
         run.reach_midway()
         run.wait(lambda: best() != offered, "a better snapshot")
+        reached = run.ask("status", "founder")["commits"]
         answers.write(b"y\n" * 10)
         run.expect_end("rollback")
     run.wait_status(lambda status: status["rollback"], "the rollback in the status")
+    assert max(_kept_snapshots(run)) >= reached  # the weights that the rollback has replaced
     run.budget += run.budget // 3  # the discarded tokens still count
     run.command("amend", "founder", "--set", f"tokens={run.budget}")
 
@@ -114,8 +120,10 @@ def finish_and_extend(run):
     run.command("finish", "founder", "--wait")
     for name in run.learners:
         run.expect_end(name)
-    assert run.ask("status", "founder")["tokens_total"] < run.budget
+    finished = run.ask("status", "founder")
+    assert finished["tokens_total"] < run.budget
     run.serve("extend", "extend", "founder", "--set", f"tokens={run.budget}")
     run.expect_end("founder")
+    assert finished["commits"] in _kept_snapshots(run)
     run.allow(0)
     run.join(run.learners)

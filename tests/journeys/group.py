@@ -77,7 +77,8 @@ class GroupRun(Run):
         if journey.data.stays_on_site:
             usual += ["--data-dir", self._site_data(name)]
         if self._has_copy(name):
-            usual += ["--data-dir", "copy"]
+            has_links = name == self.member_names[0]
+            usual += ["--data-dir", "links", "--follow-links"] if has_links else ["--data-dir", "copy"]
         if name == self.learners[0]:
             usual += journey.machine.join_flags
         if name == self.learners[0] and journey.machine.ranks > 1:

@@ -8,6 +8,7 @@ import shutil
 import signal
 import tomllib
 from contextlib import suppress
+from pathlib import Path
 
 import psutil
 
@@ -141,7 +142,9 @@ class Run(Peers):
             flags += ["--chat-template", "chatml"]
         if journey.data.is_copied:
             (self.root / "copy").mkdir()
-            shutil.copy(data, self.root / "copy")
+            (self.root / "links").mkdir()
+            copy = Path(shutil.copy(data, self.root / "copy"))
+            (self.root / "links" / copy.name).symlink_to(copy)
         if journey.data.stays_on_site:
             flags += ["--own-data"]
             for index, name in enumerate(self.learners):
