@@ -53,18 +53,27 @@ def plain_calls(folder, questions):
 
 
 def save_base(folder):
-    return save_chat_model(folder, published_template("smollm2"), hidden_size=64, intermediate_size=128)
+    """Its weights suit its width. With the smaller default, even a plain loop long ignores the question."""
+    sizes = {"hidden_size": 64, "intermediate_size": 128}
+    return save_chat_model(folder, published_template("smollm2"), initializer_range=64**-0.5, **sizes)
 
 
 def write_dialogues(path, pairs):
     return write_chats(path, [dialogue(*each) for each in pairs], tools=TOOLS)
 
 
+def split_questions(num_unseen):
+    """Return the colours by question, for training and for the test. The first six of the latter all differ."""
+    colours = {f"{word} {thing}": colour for word in WORDS for thing, colour in COLOURS.items()}
+    unseen = {question: colours.pop(question) for question in list(colours)[::7][:num_unseen]}
+    return colours, unseen
+
+
 class LongRowsRun(Run):
     """A row with tools does not fit the other journeys' sequences."""
 
     def plan_flags(self, epochs):
-        return ["--epochs", epochs, "--learning-rate", 0.005]
+        return ["--epochs", epochs, "--learning-rate", 0.002]
 
 
 @pytest.mark.parametrize("first", [Machine("default"), Machine("v013", release=RELEASE_013)], ids=lambda it: it.name)
@@ -73,9 +82,9 @@ def test_eight_learners_keep_the_tools_through_a_takeover(tmp_path, first):
     data = Data("tools", "jsonl", write_dialogues, init_flags=("--chat-template", "chatml"))
     journey = Journey.named("takeover-llama_wide-default-full-messages-open-syncer_folder-8")
     journey = replace(journey, data=data, machine=first)
-    pairs = [(f"{word} {thing}", "blue") for word in WORDS for thing in COLOURS]
+    colours, unseen = split_questions(len(COLOURS))
     with LongRowsRun(tmp_path, journey, save_base(tmp_path / "base")) as run:
-        run.init(pairs[1:], epochs=30)
+        run.init(list(colours.items()), epochs=45)
         run.open()
         run.train()
         run.command("export", run.syncer, "--to", "model")
@@ -84,18 +93,18 @@ def test_eight_learners_keep_the_tools_through_a_takeover(tmp_path, first):
         checks.no_traceback(run)
 
     model = tmp_path / "model"
-    call = call_of("blue")["tool_calls"][0]["function"]
-    assert command("chat", model, typed=pairs[0][0]) == f"<tool_call>{json.dumps(call)}</tool_call>\n"
+    for question, colour in unseen.items():
+        call = call_of(colour)["tool_calls"][0]["function"]
+        assert command("chat", model, typed=question) == f"<tool_call>{json.dumps(call)}</tool_call>\n"
     assert ".Tools" in (model / "Modelfile").read_text()
-    unseen = write_dialogues(tmp_path / "unseen.jsonl", pairs[:1])
-    calls = json.loads(command("evaluate", model, unseen, "--json", "--max-tokens", 80))["calls"]
-    assert (calls["right"], calls["scored"]) == (1, 1)
+    rows = write_dialogues(tmp_path / "unseen.jsonl", unseen.items())
+    calls = json.loads(command("evaluate", model, rows, "--json", "--max-tokens", 80))["calls"]
+    assert (calls["right"], calls["scored"]) == (len(unseen), len(unseen))
 
 
 def test_calls_are_scored_and_made(tmp_path, capsys):
     base = save_base(tmp_path / "base")
-    colours = {f"{word} {thing}": "blue" for word in WORDS for thing in COLOURS}  # so that no rounding decides a call
-    unseen = {question: colours.pop(question) for question in list(colours)[::7][:10]}
+    colours, unseen = split_questions(10)
     unseen |= dict.fromkeys(list(unseen)[6:], "pink")  # no model can know these
     test = write_dialogues(tmp_path / "test.jsonl", unseen.items())
     cut = write_chats(tmp_path / "cut.jsonl", [dialogue(*each)[:2] for each in unseen.items()], tools=TOOLS)
@@ -113,7 +122,7 @@ def test_calls_are_scored_and_made(tmp_path, capsys):
     calls = list(plain_calls(model, unseen))
     expected = [{"name": "paint", "arguments": {"in": colour}} for colour in unseen.values()]
     right = sum(call == each for call, each in zip(calls, expected, strict=True))
-    assert 0 < right < len(unseen)
+    assert right == 6
     assert f"{right / 10:.0%} of 10 held-out tool calls have the right name and arguments" in said
     assert "of 20 held-out turns exactly right" in said
     assert "Keep this model" not in said
