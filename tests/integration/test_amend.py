@@ -16,7 +16,7 @@ from geo_diloco.runtime.storage.store import BlobStore
 from tests.support.elected_run import ElectedRun, SmallRun
 from tests.support.waiting import LIMIT_S
 
-pytestmark = [pytest.mark.integration, pytest.mark.timeout(900), pytest.mark.slow]
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(900), pytest.mark.slow, pytest.mark.paced]
 
 
 @pytest.fixture

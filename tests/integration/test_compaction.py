@@ -29,7 +29,7 @@ from tests.support.threaded_peers import tiny_manifest
 from tests.support.tiny_language import TINY_MODEL
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(900), pytest.mark.paced]
 
 COMPACT_EARLY = """
 import runpy

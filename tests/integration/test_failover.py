@@ -19,7 +19,7 @@ from tests.support.elected_run import ElectedRun, SmallRun, told_in
 from tests.support.ports import free_port
 from tests.support.waiting import LIMIT_S
 
-pytestmark = [pytest.mark.integration, pytest.mark.timeout(900), pytest.mark.slow]
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(900), pytest.mark.slow, pytest.mark.paced]
 
 
 @pytest.fixture

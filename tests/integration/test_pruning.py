@@ -24,7 +24,7 @@ from geo_diloco.training.planning.presets import demo_manifest
 from tests.support.peers import Peers
 from tests.support.waiting import LIMIT_S, wait_until
 
-pytestmark = [pytest.mark.integration, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(900), pytest.mark.paced]
 
 
 def small_run() -> RunManifest:

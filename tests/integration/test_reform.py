@@ -13,7 +13,7 @@ from geo_diloco.node import amend, reform, replay
 from geo_diloco.protocol.messages import Commit, Reform
 from tests.support.elected_run import ElectedRun, SmallRun
 
-pytestmark = [pytest.mark.integration, pytest.mark.timeout(900), pytest.mark.slow]
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(900), pytest.mark.slow, pytest.mark.paced]
 
 
 @pytest.fixture

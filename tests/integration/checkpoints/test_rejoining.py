@@ -20,7 +20,7 @@ from tests.support.torchrun import run_ranks
 from tests.support.training.checkpointed_script import Box
 from tests.support.without_dht import without_dht as without_dht
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.paced]
 STEPS = 24
 
 

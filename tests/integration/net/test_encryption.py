@@ -29,7 +29,7 @@ from tests.support.net.nginx import nginx
 from tests.support.stored_runs import NAMES, copy_run
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(300), pytest.mark.paced]
 RUN = MANIFEST.replace("seconds = 3.0", "seconds = 10.0")
 
 

@@ -153,6 +153,7 @@ def test_large_blobs_move_in_verified_parts(tmp_path, scheme):
 
 
 @pytest.mark.slow
+@pytest.mark.paced
 def test_a_run_with_a_served_corpus_survives_a_failover_and_all_its_machines(tmp_path, s3, monkeypatch):
     owner, corpus, repository = Owner(tmp_path), tmp_path / "corpus.txt", BackupRepository(s3)
     corpus.write_text("".join(f"line {number} of the corpus\n" for number in range(5000)))
@@ -192,6 +193,7 @@ def test_a_run_with_a_served_corpus_survives_a_failover_and_all_its_machines(tmp
 @pytest.mark.slow
 @pytest.mark.parametrize("trains", [True, False])
 @pytest.mark.usefixtures("direct_peers")
+@pytest.mark.paced
 def test_a_peer_whose_saved_state_is_newer_than_the_backup_joins_again(tmp_path, trains):
     location, folder = tmp_path / "location", tmp_path / ("learner" if trains else "follower")
 
@@ -229,6 +231,7 @@ def test_a_peer_whose_saved_state_is_newer_than_the_backup_joins_again(tmp_path,
 
 @pytest.mark.slow
 @pytest.mark.parametrize("moves", [False, True])
+@pytest.mark.paced
 def test_a_learner_that_is_ahead_of_the_backup_continues(tmp_path, moves):
     location, settings = tmp_path / "location", {"run_dir": tmp_path / "learner", "pace_ms": 100}
     with ExitStack() as stack:
@@ -253,6 +256,7 @@ def test_a_learner_that_is_ahead_of_the_backup_continues(tmp_path, moves):
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("direct_peers")
+@pytest.mark.paced
 def test_an_outage_is_retried_and_the_finished_model_is_saved(tmp_path):
     disk, mount, log = tmp_path / "disk", tmp_path / "mount", tmp_path / "founder/log.jsonl"
     disk.mkdir()

@@ -12,7 +12,7 @@ from geo_diloco.runtime.wire.invite import Invite
 from tests.support.node.backed_up import steps, train
 from tests.support.owner import STEADY_MANIFEST, until
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.paced]
 
 
 @pytest.mark.slow

@@ -14,7 +14,7 @@ from tests.fixtures.generate import MANIFEST
 from tests.support.commands import CLI
 from tests.support.waiting import LIMIT_S, wait_until
 
-pytestmark = [pytest.mark.integration, pytest.mark.slow]
+pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.paced]
 
 
 def test_no_secret_leaks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

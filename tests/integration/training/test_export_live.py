@@ -21,7 +21,7 @@ from geo_diloco.tools.admin import download
 from tests.support.model_folders import checked_export, save_folder, tiny_tokenizer
 from tests.support.waiting import LIMIT_S
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.paced]
 
 MANIFEST = """
 model.pretrained = '{model}'

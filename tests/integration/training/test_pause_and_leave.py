@@ -21,7 +21,7 @@ from tests.support.commands import CLI
 from tests.support.peers import Peers
 from tests.support.waiting import LIMIT_S, wait_until
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.paced]
 
 
 class Machine(Peers):

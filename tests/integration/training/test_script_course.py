@@ -17,7 +17,12 @@ from tests.support.script_runs import command, script_run, train_in
 from tests.support.script_tasks import arguments, classifier, save_encoder
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.integration, pytest.mark.filterwarnings("ignore"), pytest.mark.usefixtures("direct_peers")]
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.filterwarnings("ignore"),
+    pytest.mark.usefixtures("direct_peers"),
+    pytest.mark.paced,
+]
 
 STEPS = 16
 ROWS = 4 * STEPS

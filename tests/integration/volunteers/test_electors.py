@@ -15,7 +15,7 @@ from tests.support.forks import PYTHON
 from tests.support.process_run import Run
 from tests.support.waiting import LIMIT_S
 
-pytestmark = [pytest.mark.integration, pytest.mark.timeout(900), pytest.mark.slow]
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(900), pytest.mark.slow, pytest.mark.paced]
 
 ON_HOST = """
 import runpy, socket, sys
