@@ -67,7 +67,7 @@ REMEDIES = {
     "vote_lost": "Leave this peer running, and run `geo-diloco reform RUN_DIR --electors all-live`.",
     "history_lost": "To keep the newer model, first run `geo-diloco export --merge` on a learner's folder. Then "
     f"continue from this peer's older state, which the learners follow: {_REFORM}.",
-    "disk_full": "Free space on that peer's disk; it continues by itself.",
+    "disk_full": "Free space on that peer's disk, and it continues by itself; or raise its --max-disk.",
     "upgrade_needed": "Install the newer geo-diloco on the older side, and start that peer again in its folder.",
     "no_learners": "Start a learner with `geo-diloco join INVITE`; it can take a minute or two to appear.",
     "learners_paused": "Run `geo-diloco resume` on their machines, wait for their hours, or add learners.",

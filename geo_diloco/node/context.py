@@ -68,8 +68,7 @@ class NodeContext:
             self.layout, with_momentum=not self.trains, with_residual=self.may_serve, updates_kept=kept
         )
         self.store = BlobStore(self.run_dir.blobs)
-        if self.config.max_disk:
-            self.store.quota = DiskQuota(self.config.max_disk, self.run_dir.num_bytes)
+        self.use_config(self.config)
         self.disk = DiskMonitor(self.store, self.log, may_serve=self.may_serve)
         if not self.trains:
             self.run_dir.state.mkdir(exist_ok=True)
@@ -78,6 +77,11 @@ class NodeContext:
         )
         """The snapshot store. It stays empty on a learner, which writes checkpoints instead."""
         self.worker = Worker("fold", merge_threads(self.layout) if self.may_serve else 1)
+
+    def use_config(self, config: PeerConfig) -> None:
+        """Take these settings, with their disk limit. A founder learns the stored ones only once it has its folder."""
+        self.config = config
+        self.store.quota = DiskQuota(config.max_disk, self.run_dir.num_bytes) if config.max_disk else None
 
     def _principal(self) -> Principal:
         if self.invite is not None:

@@ -199,7 +199,7 @@ class Founder(ListeningPeer):
         try:
             with disk_failures(self._ctx.run_dir.root):
                 register_folder(self._ctx.run_dir.root)
-                self._ctx.config = with_stored_settings(self._ctx.run_dir, config)
+                self._ctx.use_config(with_stored_settings(self._ctx.run_dir, config))
                 self._serve_metrics(self._ctx.config, self._ctx.run, self._ctx.log)
                 if supervisor is not None:
                     supervisor.start(self._ctx.run, self._ctx.run_dir, self._ctx.config, self._ctx.log)
