@@ -298,8 +298,8 @@ class GroupFolder:
             return GroupRecord.model_validate_json(system.read_file(self._record))
         except (OSError, ValidationError) as exc:
             remedy = (
-                "restore it from a backup. Or delete it, create the group again, and have the members join with the "
-                "new invite before you run another command. Once trusted again, they hand over any model that waits"
+                "restore it from a backup. Or delete it, create the group again, and have each member stop and join "
+                "with the new invite. Then trust them again, and repeat a run's command to collect its model"
             )
             raise RunDirError(f"{self._record} is missing or damaged", remedy=remedy) from exc
 

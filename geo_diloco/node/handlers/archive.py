@@ -84,6 +84,8 @@ class Archiver:
         self._size = 4 * sum(ctx.layout.num_elements)
         self._slots = archive_slots(ctx.manifest, ctx.layout, ctx.config)
         self._kept = self._archive.records()
+        self.in_use: int | None = None
+        """The number of the snapshot that a rollback is restoring, which must not be thinned out meanwhile."""
         self._writing = threading.Lock()
         self._tried_at = max((each.saved_at for each in self._kept), default=-math.inf)
         self._periodic_at = max((each.saved_at for each in self._kept if each.periodic), default=-math.inf)
@@ -216,8 +218,11 @@ class Archiver:
     def _make_room(self) -> bool:
         """Delete periodic snapshots until one more fits, and return whether it does. The best one is never deleted."""
         self._prune(max(1, self._slots))
-        while (is_full := self._ctx.store.why_full((1 + RESERVE_COPIES) * self._size)) and self._unmarked > 1:
-            self._prune(self._unmarked - 1)
+        needed = (1 + RESERVE_COPIES) * self._size
+        for count in range(self._unmarked - 1, 0, -1):
+            if self._ctx.store.why_full(needed):
+                self._prune(count)
+        is_full = self._ctx.store.why_full(needed)
         return self._slots > 0 and not is_full
 
     @property
@@ -225,6 +230,6 @@ class Archiver:
         return sum(not each.marks for each in self._kept)
 
     def _prune(self, count: int) -> None:
-        self._kept = self._archive.prune(count)
+        self._kept = self._archive.prune(count, self.in_use)
         if self._ctx.store.quota is not None:
             self._ctx.store.quota.refresh()

@@ -12,8 +12,8 @@ import math
 import threading
 import time
 from bisect import bisect_left
-from collections.abc import Iterable
-from contextlib import suppress
+from collections.abc import AsyncIterator, Iterable
+from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 
 import torch
@@ -30,7 +30,14 @@ from geo_diloco.protocol.chain.ledger import Ledger
 from geo_diloco.protocol.messages import BlobRef, is_partly_restored
 from geo_diloco.runtime.driver import Driver
 from geo_diloco.runtime.net.client import Session, fetch_kept, fetch_status
-from geo_diloco.runtime.storage.archive import ArchivedSnapshot, Shortfall, SnapshotArchive, list_to_json, new_mark
+from geo_diloco.runtime.storage.archive import (
+    ArchivedSnapshot,
+    Shortfall,
+    SnapshotArchive,
+    list_to_json,
+    new_mark,
+    room_remedy,
+)
 from geo_diloco.runtime.storage.pieces import blob_ref
 from geo_diloco.runtime.transfer.sources import SourcePool
 from geo_diloco.runtime.wire.status import KeptInfo, RunStatus
@@ -42,7 +49,6 @@ COPY_EVERY_S = 60.0
 LAST_ATTEMPTS = 3
 ANSWER_S = 10.0
 LISTS_KEPT = 4
-MAKE_ROOM = "free some disk space, raise --max-disk, or use `geo-diloco snapshots RUN --delete N`"
 
 
 def reached_marks(spec: EvalSpec, tokens: int) -> set[int]:
@@ -159,19 +165,24 @@ class KeepHandler:
                 record = self._record(commit, tuple(sorted(marks)), tokens)
                 await asyncio.to_thread(self._store, record, map(thetas.pop, [0] * len(thetas)))
 
-    async def keep_current(self) -> str:
-        """Keep the weights that are about to be replaced, and say where. Raises DiskShortageError.
+    @asynccontextmanager
+    async def replacing_weights(self, target: int) -> AsyncIterator[None]:
+        """Keep the current weights, and hold on to the snapshot that is to replace them. Raises DiskShortageError."""
+        self._archiver.in_use = target
+        try:
+            if not is_partly_restored(self._driver.core.ledger.heads):  # an interrupted rollback has kept its own
+                await self._keep_current()
+            yield
+        finally:
+            self._archiver.in_use = None
 
-        Weights that have diverged are of no use, and an interrupted rollback has kept its own already.
-        """
+    async def _keep_current(self) -> None:
         core = self._driver.core
-        if is_partly_restored(core.ledger.heads):
-            return ""
         async with self._saving:
             tokens = core.ledger.tokens_total()
             due = reached_marks(core.rules.evaluation, tokens)
             commit, thetas = await self._ctx.worker.begin(self._thetas)
-            return await asyncio.to_thread(self._store_replaced, commit, thetas, tokens, due)
+            await asyncio.to_thread(self._store_replaced, commit, thetas, tokens, due)
 
     def _record(self, commit: int, marks: tuple[int, ...], tokens: int) -> ArchivedSnapshot:
         return ArchivedSnapshot(
@@ -199,27 +210,33 @@ class KeepHandler:
             log.note("kept", f"snapshot {record.commit} could not be kept: {exc}", level="warning", cause=exc)
         self._publish()
 
-    def _store_replaced(self, commit: int, thetas: list[Tensor], tokens: int, due: set[int]) -> str:
-        if not all(theta.isfinite().all() for theta in thetas):
-            return ""
-        if not any(each.commit == commit and each.marks for each in self._archive.records()):
+    def _store_replaced(self, commit: int, thetas: list[Tensor], tokens: int, due: set[int]) -> None:
+        if not all(theta.isfinite().all() for theta in thetas):  # such weights are of no use
+            return
+        kept = [each for each in self._archive.records() if each.marks]
+        if all(each.commit != commit for each in kept):
             record = self._record(commit, (new_mark(tokens, self._archive.used_marks() | due),), tokens)
             problem = "the current weights must be kept first, and the syncer has no room for them"
-            if self._ctx.store.why_full(RESERVE_COPIES * record.size):
-                raise DiskShortageError(f"{problem} ({size_text(record.size)})", remedy=MAKE_ROOM)
+            needed = RESERVE_COPIES * record.size
+            if self._ctx.store.why_full(needed):
+                deleting_helps = not self._ctx.store.why_full(needed - len(kept) * record.size)
+                remedy = room_remedy(deleting_helps=deleting_helps)
+                raise DiskShortageError(f"{problem}: it needs {size_text(needed)} free", remedy=remedy)
             try:
                 self._archiver.keep(record, thetas)
             except OSError as exc:
-                raise DiskShortageError(f"{problem} ({exc})", remedy=MAKE_ROOM) from exc
+                raise DiskShortageError(f"{problem}: {exc}", remedy=room_remedy(deleting_helps=False)) from exc
             self._publish()
-        return f"the weights that the rollback replaces are kept as snapshot {commit}"
+        self._ctx.log.forget("kept")
+        self._ctx.log.note("kept", f"the weights that the rollback replaces are kept as snapshot {commit}")
 
     def _has_room(self, record: ArchivedSnapshot) -> bool:
         if self._archiver.can_keep():
             return True
         self._refused = max(record.marks)
-        limit = size_text(self._archiver.keep_limit())
-        text = f"no more snapshots are kept here, since they may take {limit}; {MAKE_ROOM}"
+        limit = self._archiver.keep_limit()
+        remedy = room_remedy(deleting_helps=limit >= record.size)
+        text = f"no more snapshots are kept here, since they may take {size_text(limit)}; {remedy}"
         self._ctx.log.note("kept", text, level="warning", cause="disk_full")
         return False
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextlib import AbstractAsyncContextManager
 from functools import partial
 from typing import Any
 
@@ -63,9 +64,9 @@ class RollbackHandler:
         driver: Driver,
         put_update: Callable[[bytes], BlobRef],
         has_diverged: Callable[[], bool],
-        keep_current: Callable[[], Awaitable[str]],
+        replacing_weights: Callable[[int], AbstractAsyncContextManager[None]],
     ) -> None:
-        self._keep_current = keep_current
+        self._replacing_weights = replacing_weights
         self._ctx, self._driver = ctx, driver
         self._put_update, self._has_diverged = put_update, has_diverged
         self._archive = SnapshotArchive(ctx.run_dir.snapshots)
@@ -241,11 +242,9 @@ class RollbackHandler:
             self._is_busy = False
 
     async def _prepare_archived(self, record: ArchivedSnapshot) -> RollbackAsked:
-        if kept := await self._keep_current():
-            self._ctx.log.forget("kept")
-            self._ctx.log.note("kept", kept)
         thetas = (self._archive.read(record, p) for p in range(len(record.digests)))
-        return await asyncio.to_thread(self._store_updates, record.commit, thetas)
+        async with self._replacing_weights(record.commit):
+            return await asyncio.to_thread(self._store_updates, record.commit, thetas)
 
     async def _prepare_current(self) -> RollbackAsked:
         """Store the current weights as updates. They can't change, because nothing is merged during a rollback."""

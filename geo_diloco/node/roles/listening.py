@@ -216,7 +216,7 @@ class ListeningNode(Node):
         self.syncer = SyncerHandler(ctx, driver, self.links, endpoints.counters, endpoints.sealed, self.sources)
         self.kept = KeepHandler(ctx, driver, evaluation, self.sources, transfers.session)
         self.rollback = RollbackHandler(
-            ctx, driver, self.syncer.put_update, lambda: evaluation.has_diverged, self.kept.keep_current
+            ctx, driver, self.syncer.put_update, lambda: evaluation.has_diverged, self.kept.replacing_weights
         )
         self.backups: BackupScheduler | None = None
         if ctx.config.backup:

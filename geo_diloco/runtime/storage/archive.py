@@ -98,6 +98,13 @@ def new_mark(tokens: int, used: Collection[int]) -> int:
     return next((mark for mark in range(tokens, 0, -1) if mark not in used), tokens)
 
 
+def room_remedy(*, deleting_helps: bool) -> str:
+    """Say how a server gets room for one more snapshot. Nobody should delete a snapshot for nothing."""
+    remedy = "free some disk space on the server, or restart it with a higher --max-disk if it has one"
+    deleting = ", or delete kept snapshots with `geo-diloco snapshots RUN --delete N`"
+    return remedy + deleting * deleting_helps
+
+
 def _comparable(snapshots: Sequence[ArchivedSnapshot]) -> list[ArchivedSnapshot]:
     """Return the snapshots that no rollback has discarded, and that were measured like the newest of them."""
     measured = [each for each in snapshots if each.loss is not None and not each.is_discarded]
@@ -248,11 +255,14 @@ class SnapshotArchive:
         stored = _RECORD.dump_json(record, exclude={"is_discarded"})
         atomic_write(self.root / str(record.commit) / RECORD_FILE, stored)
 
-    def prune(self, count: int) -> list[ArchivedSnapshot]:
-        """Delete unfinished snapshots, and all but `count` of those without marks. Return the rest. Raises OSError."""
+    def prune(self, count: int, in_use: int | None = None) -> list[ArchivedSnapshot]:
+        """Delete unfinished snapshots, and all but `count` of those without marks. Return the rest. Raises OSError.
+
+        The snapshot with the number `in_use` stays too.
+        """
         records = self.records()
         chosen = thinned(records, count)
-        kept = [each for each in records if each.marks or each in chosen]
+        kept = [each for each in records if each.marks or each in chosen or each.commit == in_use]
         for record in records:
             if record not in kept:
                 system.remove(self.root / str(record.commit) / RECORD_FILE)

@@ -51,24 +51,28 @@ def _keep(folder: RunDir, archive: SnapshotArchive, ledger: Ledger) -> None:
             marks=(new_mark(ledger.tokens_total(), archive.used_marks()),),
             tokens=ledger.tokens_total(),
         )
-        if _room(folder) < RESERVE_COPIES * record.size:
-            raise _shortage(folder, f"there is no room for its {size_text(record.size)}")
+        _check_room(folder, RESERVE_COPIES * record.size)
         try:
             archive.keep(record, (gather(tensors, layout, p) for p in range(layout.num_fragments)))
         except OSError as exc:
-            raise _shortage(folder, f"it could not be written: {exc.strerror or exc}") from exc
+            raise _shortage(folder, f"it could not be written: {exc.strerror or exc}", "free some disk space") from exc
 
 
-def _room(folder: RunDir) -> int:
-    free = free_bytes(folder.root) - DISK_RESERVE_BYTES
+def _check_room(folder: RunDir, needed: int) -> None:
+    lacking = needed + DISK_RESERVE_BYTES - free_bytes(folder.root)
+    if lacking > 0:
+        raise _shortage(folder, "the disk has no room for it", f"free {size_text(lacking)} of disk space")
     limit = stored_max_disk(folder)
-    return min(free, limit - folder.num_bytes()) if limit else free
+    total = needed + folder.num_bytes()
+    if 0 < limit < total:
+        cause = f"the folder would need {size_text(total)}, which is more than the --max-disk that it remembers"
+        start = f"geo-diloco start {system.quote(str(folder.root))} --max-disk SIZE"
+        raise _shortage(folder, cause, f"raise the limit by running `{start}` once")
 
 
-def _shortage(folder: RunDir, cause: str) -> DiskShortageError:
-    delete = f"geo-diloco snapshots {system.quote(str(folder.root))} --delete N"
+def _shortage(folder: RunDir, cause: str, remedy: str) -> DiskShortageError:
     export = export_command(folder.root, has_adapter=read_manifest(folder).model.lora is not None)
     return DiskShortageError(
         f"nothing was changed: the finished model must be kept as a snapshot first, and {cause}",
-        remedy=f"free some disk space, delete a kept snapshot with `{delete}`, or save the model with `{export}`",
+        remedy=f"{remedy}, or save the model with `{export}`, after which no snapshot is needed",
     )

@@ -15,7 +15,7 @@ from geo_diloco.node.folder.finished import ended_status
 from geo_diloco.node.folder.rundir import RunDir, is_held, read_manifest, serving_folder
 from geo_diloco.protocol.metrics import selected_metric, signed
 from geo_diloco.runtime.net.client import TransferRefused
-from geo_diloco.runtime.storage.archive import CANCEL_ROLLBACK, ArchivedSnapshot
+from geo_diloco.runtime.storage.archive import CANCEL_ROLLBACK, ArchivedSnapshot, SnapshotArchive
 from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.releases import FIRST_VERSION, is_before
 from geo_diloco.runtime.wire.status import RunStatus
@@ -97,8 +97,16 @@ def rollback(
     plan = f"{_position(status)}The model goes back to {name}. {_fate_of_current(status)} {pause}"
     if not confirm(plan + _files_line(status)):
         return "nothing is rolled back"
+    kept_before = _kept_numbers(folder)
     record = asyncio.run(_roll_back(run, peer, lambda: folder_archive(folder).find(snapshot)))
-    return f"the run continues from {_describe(record, manifest.script)}"
+    outcome = f"the run continues from {_describe(record, manifest.script)}"
+    if newly_kept := _kept_numbers(folder) - kept_before:
+        outcome += f"; the weights that it had are kept as snapshot {max(newly_kept)}"
+    return outcome
+
+
+def _kept_numbers(folder: RunDir) -> set[int]:
+    return {each.commit for each in SnapshotArchive(folder.snapshots).records() if each.marks}
 
 
 def _describe(record: ArchivedSnapshot, script: ScriptSpec | None) -> str:
@@ -110,7 +118,7 @@ def _describe(record: ArchivedSnapshot, script: ScriptSpec | None) -> str:
 def _fate_of_current(status: RunStatus | None) -> str:
     if status is None or is_before(status.version or FIRST_VERSION, KEEPS_REPLACED_SINCE):
         return "All training since then is discarded."
-    return "All training since then is discarded. The current weights are first kept as a snapshot, if they are finite."
+    return "The current weights are first kept as a snapshot, if they are finite."
 
 
 def _live_status(folder: RunDir, run: OwnedRun, record: ArchivedSnapshot) -> RunStatus | None:

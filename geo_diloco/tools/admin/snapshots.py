@@ -17,7 +17,7 @@ from geo_diloco.node.folder.rundir import RunDir, disk_failures, is_held, read_m
 from geo_diloco.node.search import POLL_S
 from geo_diloco.protocol.metrics import selected_metric, signed
 from geo_diloco.runtime.net.client import fetch_kept
-from geo_diloco.runtime.storage.archive import SnapshotArchive, best_snapshot, new_mark
+from geo_diloco.runtime.storage.archive import SnapshotArchive, best_snapshot, new_mark, room_remedy
 from geo_diloco.runtime.wire.status import KeptInfo, RunStatus
 from geo_diloco.tools.admin.amend import amend
 from geo_diloco.tools.admin.owner import OwnedRun, load_owned_run, open_finder, running_status, wait_syncer
@@ -146,9 +146,10 @@ def wait_kept_anywhere(run: OwnedRun, mark: int) -> None:
 
 
 def _refusal(problem: str, usage: KeptInfo) -> ResourceError:
+    has_room_for_one = usage.count > 0 and usage.limit >= usage.size // usage.count
     return ResourceError(
         f"{problem}: kept ones take {size_text(usage.size)} of the {size_text(usage.limit)} that they may",
-        remedy="free some disk space, raise the server's --max-disk, or use `geo-diloco snapshots RUN --delete N`",
+        remedy=room_remedy(deleting_helps=has_room_for_one),
     )
 
 

@@ -8,6 +8,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
+import geo_diloco
 from geo_diloco.errors import RefusedError, ResourceError, RunDirError
 from geo_diloco.node import export, extend, list_snapshots, rollback
 from geo_diloco.node.folder.extension import EXTENSION_FILE
@@ -20,7 +21,7 @@ from geo_diloco.tools.admin.finish import finish
 from geo_diloco.tools.admin.snapshots import delete_snapshot, keep_snapshot
 from tests.support.small_run import Trainer, found, join
 from tests.support.stored_runs import commits_of, copy_run
-from tests.support.waiting import wait_until
+from tests.support.waiting import LIMIT_S, wait_until
 
 pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("direct_peers")]
 
@@ -86,6 +87,20 @@ def test_extend_without_room_changes_nothing_until_the_model_is_exported(cooled,
     assert (cooled / EXTENSION_FILE).exists()
 
 
+@pytest.mark.slow
+def test_a_founder_keeps_to_the_disk_limit_that_it_remembers_until_it_gets_another(cooled, monkeypatch):
+    limit_disk(monkeypatch, cooled)
+    with geo_diloco.found(cooled, port=0, dht_port=0) as founder:
+        assert founder.wait_finished(LIMIT_S)
+        assert founder.status()["kept"]["limit"] == 0
+    with pytest.raises(ResourceError, match="--max-disk SIZE"):
+        extend(cooled, [])
+
+    geo_diloco.found(cooled, port=0, dht_port=0, max_disk="1GB").close()
+    extend(cooled, [])
+    assert kept_in(cooled)[-1].digests == newest_digests(cooled)
+
+
 def test_extend_refuses_a_founder_that_lacks_the_finished_model(cooled):
     shutil.rmtree(cooled / "state")
     (cooled / "blobs" / commits_of(cooled)[-1].update.digest).unlink()
@@ -121,18 +136,19 @@ def test_a_rollback_keeps_the_weights_that_it_replaces_or_is_refused(tmp_path, m
     with found(tmp_path) as founder:
         with join(founder.invite, tmp_path / "learner") as peer:
             Trainer(peer).train(lambda: founder.status()["commits"] >= 4 and list_snapshots(folder))
-        target = list_snapshots(folder)[-1]["snapshot"]
         with monkeypatch.context() as full_disk:
             full_disk.setattr(keeping, "RESERVE_COPIES", 1 << 50)
-            with pytest.raises(RefusedError, match="current weights must be kept first"):
-                rollback(folder, target)
+            with pytest.raises(RefusedError, match="current weights must be kept first") as refusal:
+                rollback(folder, "best")
+        assert "--delete" not in str(refusal.value)
         assert not any(each.restores for each in commits_of(folder))
 
         trained = newest_digests(folder)
         with monkeypatch.context() as at_limit:
             at_limit.setattr(archiving, "KEPT_MAX", 0)
-            rollback(folder, "best")
+            outcome = rollback(folder, "best")
         (replaced,) = kept_in(folder)
+        assert outcome.endswith(f"kept as snapshot {replaced.commit}")
         assert replaced.digests == trained
 
         finish(founder.invite, key=folder / "key.pem", cooldown=1000)

@@ -79,6 +79,29 @@ def test_kept_snapshots_stay_within_a_members_default_disk_limit(tmp_path: Path)
     ctx.chain.close()
 
 
+def test_the_snapshot_that_a_rollback_restores_outlasts_a_better_one(tmp_path: Path) -> None:
+    ctx = node_context("syncer", tmp_path, MANIFEST, LAYOUT)
+    now = 0
+    archiver = archive.Archiver(ctx, lambda: now)
+    archiver.in_use = 10
+    for now in (0, 10, 20, 30):
+        archiver.offer(now, 100.0 - now, map(torch.zeros, LAYOUT.num_elements))
+    ctx.chain.close()
+    assert [each.commit for each in SnapshotArchive(ctx.run_dir.snapshots).records()] == [0, 10, 30]
+
+
+def test_a_full_disk_does_not_cost_the_snapshot_that_was_to_become_a_kept_one(tmp_path: Path) -> None:
+    def fragments() -> Iterator[torch.Tensor]:
+        yield torch.full((LAYOUT.num_elements[0],), 5.0)
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    offer(tmp_path, 0, 5.0)
+    stored = SnapshotArchive(tmp_path / "snapshots")
+    with pytest.raises(OSError, match="No space"):
+        stored.keep(replace(stored.find(0), marks=(1,)), fragments())
+    assert stored.read(stored.find(0), 1).unique().tolist() == [5.0]
+
+
 def test_losses_on_other_sequences_are_not_compared(tmp_path: Path) -> None:
     offer(tmp_path, 0, 5.0)
     offer(tmp_path, 10, 3.0)
