@@ -132,7 +132,10 @@ def test_a_cooldown_survives_a_failover_and_an_extension_goes_on_from_before_it(
         wait_electors(peers)
         peers.wait_commits(6)
         assert "falls to zero" in peers.run("finish", "finish", founder, "--cooldown", "32k")
-        mark = peers.status("founder")["rules"]["cooldown_from"]["value"]
+        cooling = peers.status("founder")
+        mark = cooling["rules"]["cooldown_from"]["value"]
+        budget = cooling["rules"]["tokens"]["value"]
+        assert mark <= budget - 32_000 <= cooling["tokens_total"]  # it begins once the snapshot is kept
         kept = peers.wait(lambda: SnapshotArchive(founder / "snapshots").kept_for(mark), "the kept snapshot")
         peers.wait(lambda: peers.printed("learner")["rate"] < 0.9 * RATE, "a lower rate")
         peers.stop("founder", signal.SIGKILL)
@@ -154,8 +157,8 @@ def test_a_cooldown_survives_a_failover_and_an_extension_goes_on_from_before_it(
 
     assert rates[0] == RATE and rates[-1] < 0.05 * RATE and all(later <= earlier for earlier, later in pairwise(rates))
     commits = [each for each in read_entries(founder / "chain.jsonl") if each.kind == "commit"]
-    assert end["tokens_total"] == pytest.approx(mark + 32_000, abs=500)
-    at_budget = [each for each in commits[: end["commits"]] if each.tokens_total >= mark + 32_000]
+    assert budget <= end["tokens_total"] <= budget + 500
+    at_budget = [each for each in commits[: end["commits"]] if each.tokens_total >= budget]
     assert at_budget == [each for each in commits[: end["commits"]] if each.progress == 1]
     assert 1 <= len(at_budget) <= 5  # then each of two fragments may have an open round, and has a closing one
     restores = [each for each in commits if each.restores]
