@@ -19,7 +19,7 @@ from tests.support.peers import Peers
 from tests.support.releases import REPOSITORY, WIRE_6, released_code
 from tests.support.waiting import LEASE_S, LIMIT_S
 
-pytestmark = [pytest.mark.integration, pytest.mark.slow]
+pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.paced]
 
 LENGTH = 64
 MANIFEST = f"""\

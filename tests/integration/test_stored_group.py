@@ -62,6 +62,7 @@ def test_the_group_keeps_its_invite_and_its_member(group, monkeypatch):
 
 @pytest.mark.slow
 @on_fixed_ports
+@pytest.mark.paced
 def test_the_stopped_finetune_resumes_with_its_own_plan_and_budget(group):
     manifest = group.read(group.founder / "manifest.json")
     before = group.read(group.founder / "summary.json")

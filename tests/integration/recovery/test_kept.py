@@ -18,7 +18,7 @@ from geo_diloco.tools.admin.snapshots import delete_snapshot, keep_snapshot
 from tests.support.small_run import Trainer, command, found, join
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.usefixtures("direct_peers")]
+pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.paced, pytest.mark.usefixtures("direct_peers")]
 EVERY = 3000
 
 

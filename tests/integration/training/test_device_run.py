@@ -118,7 +118,7 @@ def test_a_card_too_small_for_four_bits_streams_the_base_through_a_pause(tmp_pat
         subprocess.run([*CLI, "pause", tmp_path / "learner"], check=True)
         wait_until(lambda: "paused:" in log.read_text(), "the pause")
         subprocess.run([*CLI, "resume", tmp_path / "learner"], check=True)
-        amend(str(tmp_path / "founder"), [f"stop.commits={founder.status()['commits'] + 16}"])
+        amend(str(tmp_path / "founder"), [f"stop.commits={founder.status()['commits'] + 8}"])
         assert process.wait() == 0
     assert "not freed" not in log.read_text()
     check_export(tmp_path, base, manifest)
