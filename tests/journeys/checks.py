@@ -1,8 +1,12 @@
 """The checks by which every journey is judged."""
 
+import fnmatch
 import html
 import json
+import os
 import re
+from contextlib import suppress
+from pathlib import Path
 
 import peft
 import pytest
@@ -37,8 +41,13 @@ def _output_of(*words):
 
 
 def no_traceback(run):
-    for log in [*run.root.glob("*.log"), *run.root.glob("*/standby/console.log"), *run.root.glob("**/log*.jsonl")]:
-        assert "Traceback" not in log.read_text(errors="replace"), log
+    """A member may be deleting its folder of a run meanwhile. Unlike `glob`, `os.walk` skips what has vanished."""
+    inner = (
+        Path(folder, name) for folder, _, names in os.walk(run.root) for name in fnmatch.filter(names, "log*.jsonl")
+    )
+    for log in [*run.root.glob("*.log"), *run.root.glob("*/standby/console.log"), *inner]:
+        with suppress(FileNotFoundError):
+            assert "Traceback" not in log.read_text(errors="replace"), log
 
 
 def was_refused_before_training(run, output):
