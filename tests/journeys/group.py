@@ -77,8 +77,7 @@ class GroupRun(Run):
         if journey.data.stays_on_site:
             usual += ["--data-dir", self._site_data(name)]
         if self._has_copy(name):
-            has_links = name == self.member_names[0]
-            usual += ["--data-dir", "links", "--follow-links"] if has_links else ["--data-dir", "copy"]
+            usual += self._lend_links() if name == self.member_names[0] else ["--data-dir", "copy"]
         if name == self.learners[0]:
             usual += journey.machine.join_flags
         if name == self.learners[0] and journey.machine.ranks > 1:
@@ -90,6 +89,15 @@ class GroupRun(Run):
 
     def _has_copy(self, name):
         return self.journey.data.is_copied and name in self.member_names[::2]
+
+    def _lend_links(self):
+        """Make a folder of links to the copy, and return the flags that lend it."""
+        links = self.root / "links"
+        if not links.exists():
+            links.mkdir()
+            for each in (self.root / "copy").iterdir():
+                (links / each.name).symlink_to(each)
+        return ["--data-dir", "links", "--follow-links"]
 
     def crash_learner(self, name):
         """Kill the process that holds the member's folder of the run."""

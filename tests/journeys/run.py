@@ -8,7 +8,6 @@ import shutil
 import signal
 import tomllib
 from contextlib import suppress
-from pathlib import Path
 
 import psutil
 
@@ -142,9 +141,7 @@ class Run(Peers):
             flags += ["--chat-template", "chatml"]
         if journey.data.is_copied:
             (self.root / "copy").mkdir()
-            (self.root / "links").mkdir()
-            copy = Path(shutil.copy(data, self.root / "copy"))
-            (self.root / "links" / copy.name).symlink_to(copy)
+            shutil.copy(data, self.root / "copy")
         if journey.data.stays_on_site:
             flags += ["--own-data"]
             for index, name in enumerate(self.learners):
