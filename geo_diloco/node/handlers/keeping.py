@@ -272,6 +272,7 @@ class KeepHandler:
                     await self._driver.wait_until(lambda: core.ledger.term != term)  # noqa: B023
 
     async def _copy_missed(self) -> set[Shortfall]:
+        await asyncio.to_thread(self._publish)  # for the others, even if this server knows none of them
         return {shortfall for url in self._other_servers() if (shortfall := await self.copy_from(url))}
 
     async def copy_from(self, url: str) -> Shortfall | None:

@@ -6,6 +6,7 @@ from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
+import torch
 
 from geo_diloco.manifest import EvalSpec
 from geo_diloco.node.folder.rundir import RunDir
@@ -13,7 +14,7 @@ from geo_diloco.node.handlers.keeping import KeepHandler, commits_since, reached
 from geo_diloco.protocol.amendments import Changes
 from geo_diloco.protocol.events import Totals
 from geo_diloco.runtime.net.client import make_session
-from geo_diloco.runtime.storage.archive import Shortfall
+from geo_diloco.runtime.storage.archive import ArchivedSnapshot, Shortfall, SnapshotArchive
 
 
 def ledger_of(commits, *, first=1, amended_at=None):
@@ -52,3 +53,19 @@ def test_a_server_that_does_not_answer_is_not_taken_to_keep_nothing(tmp_path, cl
             return await handler.copy_from(f"http://127.0.0.1:{closed_port}")
 
     assert asyncio.run(copy()) == Shortfall.SILENT
+
+
+def test_a_restarted_server_lists_its_snapshots_although_it_knows_no_other(tmp_path):
+    """The owner would otherwise take it to keep none."""
+    context = Mock(run_dir=RunDir(tmp_path))
+    record = ArchivedSnapshot(
+        commit=3, loss=None, saved_at=0, periodic=False, layout_digest="d" * 64, num_elements=(4,), marks=(300,)
+    )
+    SnapshotArchive(context.run_dir.snapshots).keep(record, [torch.zeros(4)])
+    switched_off = SimpleNamespace(changes=Changes(keep_every=0))
+    ledger = SimpleNamespace(amended=[switched_off], roster=(), opened=None)
+    driver = Mock(core=SimpleNamespace(rules=SimpleNamespace(evaluation=EvalSpec()), ledger=ledger))
+    evaluation = Mock(**{"archiver.keep_limit.return_value": 0})
+    handler = KeepHandler(context, driver, evaluation, Mock(**{"url_of.return_value": None}), Mock())
+    asyncio.run(handler.settle())
+    assert handler.status().count == 1
