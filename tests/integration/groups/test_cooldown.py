@@ -22,10 +22,11 @@ def test_an_owner_that_was_away_extends_from_before_the_cooldown(tmp_path):
         run.expect_end(run.owner)
         run.arguments = run.arguments[:-1]
         run.wait_ready([member])
-        run.allow(math.inf)
+        run.allow(0.2)  # or a quiet host would finish the run before the cooldown begins
         run.wait(lambda: run.wait_syncer(is_owner=False)["tokens_total"], "a merge of the member")
         run.command("amend", run.folder, "--set", "batch_size=3")
         assert "falls to zero" in run.command("finish", run.folder, "--cooldown", "10k")
+        run.allow(math.inf)
         run.expect_end(member)
         run.repeat()
         run.expect_end(run.owner)

@@ -11,7 +11,9 @@ import pytest
 from geo_diloco.monitoring.health import assess
 from geo_diloco.monitoring.tensorboard import TensorBoardLog
 from geo_diloco.node.control.channel import send_request
+from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.runtime.wire.status import RunStatus
+from geo_diloco.tools.admin.owner import running_status
 from tests.journeys import checks
 from tests.journeys.group import FinetuneRun
 from tests.support.browser import check_layout, expect, needs_chromium, open_page
@@ -32,6 +34,12 @@ def sites_with(url, metric):
 def learner_process(run, name):
     (folder,) = run.run_folders(name)
     return psutil.Process(send_request(Path((folder / "lock").read_text()), "state").pid)
+
+
+def has_copied_curves(run, name, syncers):
+    (folder,) = run.run_folders(name)
+    own = running_status(RunDir(folder / "standby"), syncers.run)
+    return own is not None and {each.peer for each in own.sites} == {each.peer for each in syncers.sites}
 
 
 def test_sites_are_watched_through_a_silence_a_rollback_and_a_takeover(tmp_path):
@@ -87,6 +95,7 @@ def test_sites_are_watched_through_a_silence_a_rollback_and_a_takeover(tmp_path)
         run.wait(lambda: assess(RunStatus.parse(run.status_now())).failover.possible, "three electors")
 
         before = RunStatus.parse(run.wait_syncer(is_owner=True))
+        run.wait(lambda: has_copied_curves(run, trusted, before), "the standby's periodic copy of the curves")
         run.stop(run.owner, signal.SIGKILL)
         run.wait(lambda: all(sites_with(standby_url, each) == set(sites) for each in CURVES), "the successor's metrics")
         after = RunStatus.parse(run.wait_syncer(is_owner=False))
