@@ -49,6 +49,11 @@ COPY_EVERY_S = 60.0
 LAST_ATTEMPTS = 3
 ANSWER_S = 10.0
 LISTS_KEPT = 4
+REPLACED_MARK_GAP = 1000
+"""The mark of weights that a rollback replaces lies this far below their tokens.
+
+The tokens do not go back, and the owner's next request must not find those weights under its own mark.
+"""
 
 
 def reached_marks(spec: EvalSpec, tokens: int) -> set[int]:
@@ -215,7 +220,8 @@ class KeepHandler:
             return
         kept = [each for each in self._archive.records() if each.marks]
         if all(each.commit != commit for each in kept):
-            record = self._record(commit, (new_mark(tokens, self._archive.used_marks() | due),), tokens)
+            mark = new_mark(tokens - REPLACED_MARK_GAP, self._archive.used_marks() | due)
+            record = self._record(commit, (mark,), tokens)
             problem = "the current weights must be kept first, and the syncer has no room for them"
             needed = RESERVE_COPIES * record.size
             if self._ctx.store.why_full(needed):

@@ -12,13 +12,17 @@ from geo_diloco.errors import ConfigError, ResourceError, SlowError, TransferErr
 from geo_diloco.manifest import RunManifest
 from geo_diloco.node.search import POLL_S
 from geo_diloco.protocol.amendments import AMENDABLE, Changes
-from geo_diloco.runtime.wire.status import RuleInfo, RunStatus
+from geo_diloco.runtime.wire.status import RunStatus
 from geo_diloco.tools.admin.amend import DURABLE_S, Proposal, Propose, recorded_end, send_amendment
 from geo_diloco.tools.admin.owner import OwnedRun, load_owned_run, open_finder
-from geo_diloco.tools.admin.snapshots import syncers_status, unused_mark, wait_kept_anywhere
+from geo_diloco.tools.admin.snapshots import unused_mark, wait_kept_anywhere
 
 
 class _AlreadyFinished(Exception):
+    pass
+
+
+class _AlreadyCooling(Exception):
     pass
 
 
@@ -57,24 +61,30 @@ def finish(
 
 
 def _keep_before_cooldown(run: OwnedRun, send: Callable[[Propose], object]) -> int:
-    """Have the servers keep the current weights, and return the mark of that snapshot."""
-    status = asyncio.run(syncers_status(run))
-    if cooling_from := status.rules.get("cooldown_from", RuleInfo(value=0)).value:
-        return int(cooling_from)
-    mark = unused_mark(run, status)
-    send(partial(_propose_keeping, mark))
-    if status.tokens_total:  # otherwise there is nothing to lose yet
+    """Have the servers keep the current weights, and return the mark of that snapshot. It is 0 during a cooldown."""
+    mark = 0
+    has_merged = False
+
+    def propose(status: RunStatus, manifest: RunManifest) -> Proposal:
+        nonlocal mark, has_merged
+        _check_can_end(status)
+        _check_can_cool(status, manifest)
+        if status.rules["cooldown_from"].value:
+            raise _AlreadyCooling
+        mark = unused_mark(run, status)
+        has_merged = status.tokens_total > 0
+        return Proposal(Changes(keep_at=mark))
+
+    try:
+        send(propose)
+    except _AlreadyCooling:
+        return 0
+    if has_merged:  # otherwise there is nothing to lose yet
         try:
-            wait_kept_anywhere(run, mark)
+            asyncio.run(wait_kept_anywhere(run, mark))
         except (ResourceError, SlowError) as error:
             raise type(error)(f"the cooldown has not begun, because {error.problem}", remedy=error.remedy) from error
     return mark
-
-
-def _propose_keeping(mark: int, status: RunStatus, manifest: RunManifest) -> Proposal:
-    _check_can_end(status)
-    _check_can_cool(status, manifest)
-    return Proposal(Changes(keep_at=mark))
 
 
 def _propose_end(cooldown: int, mark: int, status: RunStatus, manifest: RunManifest) -> Proposal:

@@ -313,10 +313,10 @@ class VerifyingFinder(PeerFinder):
     async def answers(self) -> list[LocatedPeer]:
         """Return the answering peers that may serve, so that a reform makes no learner or revoked peer a syncer."""
         found = await super().answers()
-        allowed = await asyncio.gather(*map(self._may_serve, found))
+        allowed = await asyncio.gather(*map(self.may_serve, found))
         return [each for each, is_allowed in zip(found, allowed, strict=True) if is_allowed]
 
-    async def _may_serve(self, found: LocatedPeer) -> bool:
+    async def may_serve(self, found: LocatedPeer) -> bool:
         peer, policy = PeerId(found.status.peer), self._access.policy
         if not policy.current.token_key:
             return not policy.current.revokes(peer)

@@ -5,12 +5,11 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 from geo_diloco.common.observability import size_text
-from geo_diloco.errors import ConfigError, RemoteProtocolError, ResourceError, SlowError, TransferError
+from geo_diloco.errors import ConfigError, ResourceError, SlowError
 from geo_diloco.manifest import ScriptSpec
 from geo_diloco.node.folder.finished import ended_status
 from geo_diloco.node.folder.rundir import RunDir, disk_failures, is_held, read_manifest, serving_folder
@@ -20,6 +19,7 @@ from geo_diloco.runtime.net.client import fetch_kept
 from geo_diloco.runtime.storage.archive import SnapshotArchive, best_snapshot, new_mark, room_remedy
 from geo_diloco.runtime.wire.status import KeptInfo, RunStatus
 from geo_diloco.tools.admin.amend import amend
+from geo_diloco.tools.admin.locate import LocatedPeer
 from geo_diloco.tools.admin.owner import OwnedRun, load_owned_run, open_finder, running_status, wait_syncer
 from geo_diloco.tools.admin.stopped import folder_archive
 
@@ -78,7 +78,7 @@ def keep_snapshot(run_dir: Path, *, key: Path | None, confirm: Callable[[str], b
     """Make every server keep the current weights, and describe the outcome. The errors are those of `amend`."""
     folder = serving_folder(run_dir)
     run = load_owned_run(str(run_dir), key)
-    status = ended_status(run.run, [folder]) or asyncio.run(syncers_status(run))
+    status = ended_status(run.run, [folder]) or asyncio.run(_syncers_status(run))
     if status.finished:
         raise ConfigError(
             "the run is finished, so its snapshots stay as they are",
@@ -98,51 +98,42 @@ def keep_snapshot(run_dir: Path, *, key: Path | None, confirm: Callable[[str], b
     return _wait_kept(folder, archive, mark)
 
 
-async def syncers_status(run: OwnedRun) -> RunStatus:
+async def _syncers_status(run: OwnedRun) -> RunStatus:
     async with open_finder(run) as finder:
         return (await wait_syncer(finder)).status
 
 
 def unused_mark(run: OwnedRun, status: RunStatus) -> int:
-    """Return a `keep_at` that is due now, and that no server has used."""
-    used = {mark for marks, _ in asyncio.run(_ask_servers(run)) for mark in marks}
-    if run.folder is not None:
-        used |= SnapshotArchive(RunDir(run.folder).snapshots).used_marks()
+    """Return a `keep_at` that is due now."""
+    used = set() if run.folder is None else SnapshotArchive(RunDir(run.folder).snapshots).used_marks()
     if in_force := status.rules.get("keep_at"):
         used.add(int(in_force.value))
     return new_mark(status.tokens_total, used)
 
 
-async def _ask_servers(run: OwnedRun) -> list[tuple[set[int], KeptInfo]]:
-    """Return the marks of each server that answers, and what its status says of them."""
-    found = []
-    async with open_finder(run) as finder:
-        await wait_syncer(finder)
-        for server in await finder.answers():
-            info = server.status.kept or KeptInfo()
-            records = []
-            with suppress(TransferError, RemoteProtocolError):
-                records = await fetch_kept(finder.session, server.url, info)
-            found.append(({mark for each in records for mark in each.marks}, info))
-    return found
+async def wait_kept_anywhere(run: OwnedRun, mark: int) -> None:
+    """Return as soon as a server has the snapshot of this mark. Raises ResourceError or SlowError."""
+    servers: dict[str, KeptInfo] = {}
 
+    async def has_snapshot(found: LocatedPeer) -> bool | None:
+        if not await finder.may_serve(found):
+            return None
+        servers[found.status.peer] = found.status.kept or KeptInfo()
+        records = await fetch_kept(finder.session, found.url, found.status.kept)
+        return any(mark in each.marks for each in records) or None
 
-def wait_kept_anywhere(run: OwnedRun, mark: int) -> None:
-    """Return once a server has the snapshot of this mark. Raises ResourceError or SlowError."""
     deadline = time.monotonic() + KEEP_S
-    while True:
-        servers = asyncio.run(_ask_servers(run))
-        if any(mark in marks for marks, _ in servers):
-            return
-        refusals = [info for _, info in servers if info.refused == mark]
-        is_late = time.monotonic() > deadline
-        if refusals and (is_late or len(refusals) == len(servers)):
-            raise _refusal("no server kept a snapshot of the current weights", refusals[0])
-        if is_late:
-            raise SlowError("no server has written a snapshot of the current weights yet", remedy="try again later")
-        if refusals:
-            deadline = min(deadline, time.monotonic() + AFTER_REFUSAL_S)
-        time.sleep(POLL_S)
+    async with open_finder(run) as finder:
+        while not await finder.first(has_snapshot):
+            refusals = [each for each in servers.values() if each.refused == mark]
+            is_late = time.monotonic() > deadline
+            if refusals and (is_late or len(refusals) == len(servers)):
+                raise _refusal("no server kept a snapshot of the current weights", refusals[0])
+            if is_late:
+                raise SlowError("no server has written a snapshot of the current weights yet", remedy="try again later")
+            if refusals:
+                deadline = min(deadline, time.monotonic() + AFTER_REFUSAL_S)
+            await asyncio.sleep(POLL_S)
 
 
 def _refusal(problem: str, usage: KeptInfo) -> ResourceError:

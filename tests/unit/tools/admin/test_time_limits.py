@@ -50,7 +50,7 @@ def make_finder(monkeypatch: pytest.MonkeyPatch) -> MakeFinder:
         monkeypatch.setattr(locate, "fetch_manifest", AsyncMock(return_value=manifest.canonical_bytes()))
         monkeypatch.setattr(locate, "fetch_status", lambda session, url: status())
         monkeypatch.setattr(owner, "check_syncer", AsyncMock())
-        monkeypatch.setattr(VerifyingFinder, "_may_serve", AsyncMock(return_value=True))
+        monkeypatch.setattr(VerifyingFinder, "may_serve", AsyncMock(return_value=True))
         monkeypatch.setattr(PeerFinder, "learn", lambda *unused: None)
         invite = Invite(run=manifest.run_id(), bootstraps=("/ip4/127.0.0.1/tcp/1/p2p/Qm1",))
         return VerifyingFinder(OwnedRun(invite=invite, identity=Identity.generate(), local_url="https://a:1"), Mock())
