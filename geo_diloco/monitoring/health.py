@@ -26,6 +26,7 @@ from geo_diloco.monitoring.problems import (
     Severity,
     StoppedRole,
     find_problems,
+    overload,
     problem,
     resume_text,
     unchanged_problem,
@@ -158,4 +159,7 @@ def _normal_state(status: RunStatus) -> tuple[HealthState, str]:
         facts.append(f"{rate_text(status.activity.tokens_per_s)} {status.unit}/s merged")
     if status.activity.commit_age_s is not None:
         facts.append(f"last commit {duration_text(status.activity.commit_age_s)} ago")
-    return "healthy", f"{', '.join(facts)}."
+    summary = f"{', '.join(facts)}."
+    if slow_links := overload(status):
+        summary += f" {with_names(slow_links.cause, status.names)} {slow_links.remedy}"
+    return "healthy", summary

@@ -11,7 +11,7 @@ from prometheus_client.registry import Collector
 
 from geo_diloco.common.observability import printable
 from geo_diloco.monitoring.health import CODES, STATES, assess
-from geo_diloco.monitoring.problems import silent_learners
+from geo_diloco.monitoring.problems import silent_sites
 from geo_diloco.protocol.metrics import NAME_CHARACTERS_MAX
 from geo_diloco.protocol.reasons import Why
 from geo_diloco.runtime.wire.status import RunStatus
@@ -130,7 +130,7 @@ class StatusCollector(Collector):
 
     def _add_learners(self) -> None:
         status, add = self._status, self._add
-        silent = {each.peer for each in silent_learners(status)}
+        silent = {each.peer for each in silent_sites(status)}
         expected = [each for each in status.learners if each.connected or each.peer in silent]
         heard = [each for each in expected if each.peer not in silent and each.state != Why.SILENT.name]
         add("learners", len(heard), "Connected learners that are not silent.")
@@ -139,7 +139,7 @@ class StatusCollector(Collector):
             labels = {"peer": each.peer, "name": each.host}
             add("learner_merged_tokens", each.tokens_merged, "Tokens merged from a learner.", **labels)
             silent_s = each.idle_s if each.peer in silent else 0
-            add("learner_silent_seconds", silent_s, "For how long a learner has been silent or out of reach.", **labels)
+            add("learner_silent_seconds", silent_s, "For how long a site has been silent or out of reach.", **labels)
             rate = each.tokens_per_s if each.is_reporting else 0
             add("learner_tokens_per_second", rate, "A learner's training speed.", **labels)
             if not each.is_reporting:

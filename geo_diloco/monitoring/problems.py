@@ -34,7 +34,7 @@ SILENCE_S = 30.0
 MISSING_S = 86_400.0
 """After this long, a learner that was disconnected without a goodbye is no longer missed."""
 SILENT_SHARE = 0.05
-"""The share of the learners whose silence degrades a run. In a crowd of volunteers, some are always silent."""
+"""The share of the sites whose silence degrades a run. Among very many, some are always silent."""
 METRIC_SWEEPS = 2
 """After this many merges of each fragment, the selected metric should be among the reported ones."""
 _EVALUATION_PREFIXES = ("eval", "val", "test")
@@ -71,7 +71,8 @@ REMEDIES = {
     "upgrade_needed": "Install the newer geo-diloco on the older side, and start that peer again in its folder.",
     "no_learners": "Start a learner with `geo-diloco join INVITE`; it can take a minute or two to appear.",
     "learners_paused": "Run `geo-diloco resume` on their machines, wait for their hours, or add learners.",
-    "learners_silent": "Check those machines, and their logs for a hung training loop or data source.",
+    "learners_silent": "Check those machines, and their logs for a hung training loop or data source. A machine that "
+    "may come and go should join with --volunteer.",
     "work_rejected": "Check their data and hardware; `geo-diloco pardon RUN_DIR PEER` readmits an excluded learner.",
     "below_quorum": "Add learners, or lower the quorum with `geo-diloco amend RUN_DIR --set quorum=N`.",
     "overloaded": "Lengthen the interval with `geo-diloco amend RUN_DIR --set interval_steps=N`, or add a standby.",
@@ -205,6 +206,11 @@ def silent_learners(status: RunStatus) -> list[LearnerInfo]:
     return [] if is_over else [each for each in status.learners if is_silent(each) and each.peer not in resting]
 
 
+def silent_sites(status: RunStatus) -> list[LearnerInfo]:
+    """Return the silent learners that the run counts on. A volunteer may vanish at any time."""
+    return [each for each in silent_learners(status) if not each.is_volunteer]
+
+
 def silence_text(status: RunStatus, silent: list[LearnerInfo]) -> str:
     def fact(learner: LearnerInfo) -> str:
         what = "has reported no step" if learner.connected else "has been out of reach"
@@ -215,13 +221,27 @@ def silence_text(status: RunStatus, silent: list[LearnerInfo]) -> str:
     return "; ".join([*map(fact, silent[:3]), *more])
 
 
-def _are_missed(status: RunStatus, learners: list[LearnerInfo]) -> bool:
-    return bool(learners) and len(learners) >= SILENT_SHARE * sum(each.connected for each in status.learners)
+def _are_missed(learners: list[LearnerInfo], among: list[LearnerInfo]) -> bool:
+    return bool(learners) and len(learners) >= SILENT_SHARE * sum(each.connected for each in among)
+
+
+def _is_merging(status: RunStatus) -> bool:
+    age_s = status.activity.commit_age_s
+    return age_s is not None and age_s < _patience_s(status)
+
+
+def _merges_volunteers(status: RunStatus) -> bool:
+    """Return whether most learners are volunteers, and this syncer has merged lately.
+
+    Such a run is as fast as whoever is present, so it is no fault that it waits for them or for their links.
+    """
+    are_most_volunteers = 2 * sum(each.is_volunteer for each in status.learners) > len(status.learners)
+    return are_most_volunteers and bool(status.rounds) and _is_merging(status)
 
 
 def _silence_problem(status: RunStatus) -> Problem | None:
-    silent = silent_learners(status)
-    if not _are_missed(status, silent):
+    silent = silent_sites(status)
+    if not _are_missed(silent, among=[each for each in status.learners if not each.is_volunteer]):
         return None
     return problem("learners_silent", "degraded", f"Learner {silence_text(status, silent)}.")
 
@@ -229,7 +249,7 @@ def _silence_problem(status: RunStatus) -> Problem | None:
 def _exclusion_problem(status: RunStatus) -> Problem | None:
     recent = (each for each in status.learners if each.idle_s is not None and each.idle_s < MISSING_S)
     excluded = [each for each in recent if each.state == Why.EXCLUDED.name]
-    if not _are_missed(status, excluded):
+    if not _are_missed(excluded, among=status.learners):
         return None
     names = ", ".join(map(status.name_of, excluded[:4]))
     return problem("work_rejected", "degraded", f"Learner {names} sent bad work, and is excluded.")
@@ -271,8 +291,7 @@ def damage_problem(status: RunStatus) -> Problem | None:
     peer = f"Peer {status.peer[:8]}"
     if damage.kind == "old_copy":
         cause = f"{peer} runs from an old copy of its folder: another peer has entry {damage.seq}, which it forgot."
-        is_merging = (age_s := status.activity.commit_age_s) is not None and age_s < _patience_s(status)
-        return problem("history_lost", "degraded" if is_merging else "stalled", cause)
+        return problem("history_lost", "degraded" if _is_merging(status) else "stalled", cause)
     if damage.kind == "vote":
         return problem("vote_lost", "stalled", f"{peer} is the only elector, but its vote.json was lost or replaced.")
     if status.role != "syncer" and len(election.roster) > 1 and not is_election_overdue(status):
@@ -365,7 +384,8 @@ def _learner_problem(status: RunStatus) -> Problem | None:
     quorum, idle_s = status.schedule.quorum if status.schedule else 1, status.activity.idle_s
     doing = Counter(each.state for each in status.learners if each.connected)
     lacking = quorum - doing["training"]
-    if lacking <= 0 or (status.schedule and status.schedule.deadline_s == 0):
+    is_over = status.schedule is not None and status.schedule.deadline_s == 0
+    if lacking <= 0 or is_over or _merges_volunteers(status):
         return None
     if status.refused and doing["starting"] + doing["paused"] + doing["silent"] < lacking:
         last = status.refused[-1]
@@ -419,6 +439,8 @@ def _round_problem(status: RunStatus) -> Problem | None:
         return None
     if (ready_s := status.activity.shortage_age_s) is not None and (open_s := min(open_s, ready_s)) <= patience_s:
         return None  # the round stayed open while learners were paused or away
+    if oldest.is_below_quorum and _merges_volunteers(status):
+        return None
     severity: Severity = "stalled" if idle_s > patience_s else "degraded"
     waited = f"Fragment {oldest.fragment} has waited {duration_text(open_s)}"
     suspects = {each.peer for each in status.standings if each.state != "accepted"}
@@ -432,10 +454,17 @@ def _round_problem(status: RunStatus) -> Problem | None:
     return problem("round_overdue", severity, f"{waited}: {why}.")
 
 
-def _overload_problem(status: RunStatus) -> Problem | None:
+def overload(status: RunStatus) -> Problem | None:
+    """Describe a bottleneck that has lasted, unless it is the relay."""
     if (found := status.bottleneck) is None or found.for_s < PATIENCE_S or bottleneck_texts(status):
         return None
     return problem("overloaded", "degraded", found.cause, printable(found.remedy[:400]))
+
+
+def _overload_problem(status: RunStatus) -> Problem | None:
+    """Volunteers' links are often slow, and the syncer cannot tell equally slow ones from a slow link of its own."""
+    is_at_links = status.bottleneck is not None and status.bottleneck.code != "merging"
+    return None if is_at_links and _merges_volunteers(status) else overload(status)
 
 
 def _upload_remedy(status: RunStatus) -> str:

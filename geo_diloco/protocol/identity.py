@@ -22,6 +22,7 @@ class HelloInfo:
     proof: str = ""
     wire_version: int = WIRE_VERSION
     """The wire protocol's version. A replay uses the recorded one."""
+    is_volunteer: bool | None = field(default=None, metadata=OPTIONAL, repr=False)
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)

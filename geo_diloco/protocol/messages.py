@@ -360,6 +360,8 @@ class Hello:
     """
     obeys_limits: bool = field(default=False, metadata=OPTIONAL, repr=False)
     """Whether the sender obeys a `TrainingLimit`. False if it or the syncer is older than version 0.6.0."""
+    is_volunteer: bool | None = field(default=None, metadata=OPTIONAL, repr=False)
+    """Whether the sender may come and go. None if it or the syncer is older than version 0.15.0."""
 
 
 class NamedPeer(NamedTuple):

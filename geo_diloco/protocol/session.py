@@ -190,6 +190,7 @@ class Session:
             proof=info.proof,
             holds=None if learner is None else learner.current_allotment(),
             obeys_limits=learner is not None and self._syncer_knows_limits,
+            is_volunteer=info.is_volunteer,
         )
         if self._syncer_knows_collectors:
             hello = replace(hello, collectors="uses" if self._collector is None else "offers")

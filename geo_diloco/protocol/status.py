@@ -119,6 +119,8 @@ class LearnerStatus:
     step_tokens: int = 0
     """The tokens in each of its latest steps; 0 if unknown."""
     said_goodbye: bool = False
+    is_volunteer: bool = False
+    """Whether it may come and go, so that its absence is no fault."""
     idle_ms: int = field(default=0, compare=False)
     """The time since it last connected, or reported a new step or activity."""
     learning_rate: float | None = None

@@ -348,6 +348,8 @@ class Links:
             effect = replace(effect, message=self._with_new_names(effect.message, effect.to))
         if isinstance(effect.message, Progress) and not knows_site_details:
             effect = replace(effect, message=replace(effect.message, learning_rate=None, gradient_norm=None))
+        if isinstance(effect.message, Hello) and not (link.release and link.release.knows_volunteers):
+            effect = replace(effect, message=replace(effect.message, is_volunteer=None))
         if isinstance(effect.message, Goodbye) and not (link.release and link.release.knows_ended_scripts):
             effect = replace(effect, message=replace(effect.message, has_ended=False))
         if isinstance(effect.message, Progress) and not (link.release and link.release.knows_accelerators):

@@ -16,7 +16,7 @@ from geo_diloco.common.wording import brief_text_of, text_of
 from geo_diloco.config.quantities import tokens_text
 from geo_diloco.manifest import RunRules
 from geo_diloco.monitoring.outlook import setback_lines, share_done, share_text
-from geo_diloco.monitoring.problems import silence_text, silent_learners
+from geo_diloco.monitoring.problems import silence_text, silent_sites
 from geo_diloco.node.folder.finished import last_status
 from geo_diloco.node.folder.rundir import RunDir, export_command
 from geo_diloco.node.services.setbacks import SetbackMeter
@@ -103,9 +103,14 @@ class ProgressLogger:
         core = self._driver.core
         now = self._driver.now()
         if self._may_serve:
-            learners = core.status(now).learners if core.serves else ()
-            has_syncer = core.serves or self._is_connected()
-            self.setbacks.observe(learners, now, has_syncer=has_syncer, is_over=core.ledger.finished is not None)
+            status = core.status(now)
+            self.setbacks.observe(
+                status.learners if core.serves else (),
+                now,
+                has_syncer=core.serves or self._is_connected(),
+                is_over=core.ledger.finished is not None,
+                quorum=status.rules.sync.quorum,
+            )
 
     def poll(self) -> None:
         """Log the changes since the last poll, and the periodic line if it is due."""
@@ -144,11 +149,11 @@ class ProgressLogger:
                 self._log.note("learners", f"{', '.join(names)} {verb}; {_plural(len(connected), 'learner')} now")
 
     def _log_silence(self, status: PeerStatus) -> None:
-        """Name the learners that have fallen silent. A group's owner sees them in the view of the run instead."""
+        """Name the sites that have fallen silent. A group's owner sees them in the view of the run instead."""
         plan = PlanInfo(resting=sorted(status.plan.resting)) if status.plan else None
         schedule = schedule_info(status.rules, status.deadline_ms)
         shown = RunStatus(learners=learner_infos(status), plan=plan, schedule=schedule)
-        silent = silent_learners(shown)
+        silent = silent_sites(shown)
         if new := [each for each in silent if each.peer not in self._silent]:
             self._log.note("learners", silence_text(shown, new))
         self._silent = {each.peer for each in silent}

@@ -9,24 +9,39 @@ from geo_diloco.runtime.wire.status import SetbacksInfo
 
 OUTAGE_MS = 15_000
 """A shorter gap is an ordinary reconnection, or the time between two observations."""
-_SYNCER = ""
+_SYNCER = "syncer"
+_QUORUM = "quorum"
 _OUT_OF_TOUCH = (Why.AWAY.name, Why.SILENT.name)
 
 
 class SetbackMeter:
-    """Call `observe` every few seconds. Gaps count once, however many peers they affect."""
+    """Call `observe` every few seconds. Gaps count once, however many peers they affect.
+
+    The syncer and each site are missed. Volunteers are missed only while nothing can be merged without them.
+    """
 
     def __init__(self, earlier: SetbacksInfo | None) -> None:
         """`earlier` is what this peer had seen when it last left."""
         self._outage_ms = 0 if earlier is None else round(1000 * earlier.outage_s)
         self._counted_until = MonoMs(0)
         self._seen_at: dict[str, MonoMs] = {}
-        """When the syncer, and each learner that should be training, was last in touch."""
+        """When the syncer, a quorum of learners, and each site that should be training were last in touch."""
+        self._last_quorum: set[str] = set()
+        """The learners that were in touch when there last were enough for a merge."""
 
-    def observe(self, learners: tuple[LearnerStatus, ...], now: MonoMs, *, has_syncer: bool, is_over: bool) -> None:
+    def observe(
+        self, learners: tuple[LearnerStatus, ...], now: MonoMs, *, has_syncer: bool, is_over: bool, quorum: int = 1
+    ) -> None:
         """At the run's end, the gaps of those that have not returned count too."""
+        expected = list(filter(_should_train, learners))
+        present: set[str] = {each.peer for each in expected if each.doing.code not in _OUT_OF_TOUCH}
         in_touch = {_SYNCER: has_syncer}
-        in_touch |= {each.peer: each.doing.code not in _OUT_OF_TOUCH for each in learners if _should_train(each)}
+        in_touch |= {each.peer: each.peer in present for each in expected if not each.is_volunteer}
+        if len(present) >= quorum:
+            self._last_quorum = present
+            in_touch[_QUORUM] = True
+        elif any(each.peer in self._last_quorum for each in expected if each.peer not in present):
+            in_touch[_QUORUM] = False  # it was lost, and did not end because learners paused or said goodbye
         ended = [self._seen_at[peer] for peer in in_touch if peer in self._seen_at and (in_touch[peer] or is_over)]
         if ended and now - min(ended) >= OUTAGE_MS:
             self._outage_ms += now - max(min(ended), self._counted_until)

@@ -128,10 +128,15 @@ class Closing:
             self._sweep.moved_at = now
 
     def missing_work(self) -> list[Effect]:
-        """Warn of the work that learners have reported and that the run ends without."""
+        """Warn of the work that learners have reported and that the run ends without.
+
+        A volunteer that is gone was not counted on, and others have trained in its place.
+        """
         if not (self.is_on and self._rounds.rules.policies.closes_with_all_work):
             return []
-        counts = ((member, unmerged_tokens(member, self._ledger.num_elements)) for member in self._membership.all())
+        members = self._membership.all()
+        gone = self._membership.volunteers_among(each.peer for each in members if not each.connected)
+        counts = ((each, unmerged_tokens(each, self._ledger.num_elements)) for each in members if each.peer not in gone)
         missing = [tokens for member, tokens in counts if tokens >= member.batch > 0]
         if not missing:
             return []

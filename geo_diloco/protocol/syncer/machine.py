@@ -779,7 +779,9 @@ class SyncerMachine:
         )
         leased = ((each, self._allocator.current_share(each.peer)) for each in learners)
         known = (each if share is None else replace(each, share=share) for each, share in leased)
-        return *known, *self._missing_learners(now)
+        rows = [*known, *self._missing_learners(now)]
+        volunteers = self._membership.volunteers_among(each.peer for each in rows)
+        return tuple(replace(each, is_volunteer=True) if each.peer in volunteers else each for each in rows)
 
     def _missing_learners(self, now: MonoMs) -> list[LearnerStatus]:
         """Return the learners that have had two leases to find this syncer, and have not."""

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right, insort
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import takewhile
 from statistics import median_high
@@ -103,6 +103,8 @@ class Member:
     """For each fragment with a sample that is not valid yet: when its round opened, and when `Sampled` arrived."""
     allotment: Allotment | None = None
     said_goodbye: bool = False
+    is_volunteer: bool | None = None
+    """None if its release does not say."""
     activity: Activity = "training"
     batch: int = 0
     """The learner's tokens per step between its last two reports; 0 if unknown."""
@@ -335,6 +337,17 @@ class Membership:
         """Return how many learners were training at their last report and have not said `Goodbye`."""
         return sum(member.is_active and not member.said_goodbye for member in self._members.values())
 
+    def volunteers_among(self, peers: Iterable[PeerId]) -> set[PeerId]:
+        """Return the peers that may come and go.
+
+        A learner of an older release does not say, nor does one that has yet to find this syncer. It is taken to be
+        like most of those that have said.
+        """
+        learners = (each for each in self._members.values() if each.trains)
+        said = {each.peer: each.is_volunteer for each in learners if each.is_volunteer is not None}
+        are_most_volunteers = 2 * sum(said.values()) > len(said)
+        return {peer for peer in peers if said.get(peer, are_most_volunteers)}
+
     def learners_gone_at(self) -> MonoMs | None:
         """Return from when no learner is expected back, or None while one is connected."""
         learners = [each for each in self._members.values() if each.trains]
@@ -356,6 +369,7 @@ class Membership:
             host = hello.host[:HOST_CHARACTERS_MAX]
             known = Member(peer, boot, host, hello.trains, True, now, allotment=allotment)
             known.delivered_step = hello.step
+            known.is_volunteer = hello.is_volunteer
             self._members[peer] = known
         known.connected, known.disconnected_at, known.last_seen_at, known.said_goodbye = True, None, now, False
         known.returned_at = now if hello.step > 0 else None

@@ -125,6 +125,11 @@ class PeerRelease:
         return not self.is_before("0.12.0")
 
     @property
+    def knows_volunteers(self) -> bool:
+        """Whether the release accepts a `Hello` that says whether its sender is a volunteer."""
+        return not self.is_before("0.15.0")
+
+    @property
     def knows_pauses(self) -> bool:
         """Whether the release accepts `paused_ms` in the report of a measurement or an audit."""
         return not self.is_before("0.14.0")

@@ -151,6 +151,7 @@ class LearnerInfo(_StatusModel):
     gradient_norm: float | None = None  # before clipping
     idle_s: float | None = None  # since it last connected or reported a step; None before 0.14.0
     has_left: bool = False  # it said goodbye
+    is_volunteer: bool = False  # it may come and go
 
     @property
     def is_reporting(self) -> bool:
@@ -216,7 +217,7 @@ class PlanInfo(_StatusModel):
 class SetbacksInfo(_StatusModel):
     """What has held the run up, as far as the reporting peer has seen it."""
 
-    outage_s: float = 0.0  # in which the syncer, or a learner that had not left, was out of touch
+    outage_s: float = 0.0  # in which the syncer, a site or too many volunteers for a merge were out of touch
     missing_share: float = 0.0  # of the trained tokens: reported by learners, and never merged
     missing_learners: int = 0
 
@@ -811,6 +812,7 @@ def _learner(learner: LearnerStatus, merged: Contributor | None) -> LearnerInfo:
         gradient_norm=learner.gradient_norm,
         idle_s=learner.idle_ms / 1000,
         has_left=learner.said_goodbye,
+        is_volunteer=learner.is_volunteer,
         first_heldout=learner.heldout[0] if learner.heldout else None,
         heldout=learner.heldout[1] if learner.heldout else None,
         uplink=text_of(learner.uplink),

@@ -11,6 +11,7 @@ from geo_diloco.manifest import CodecSpec, ElectionSpec, OuterSpec, RunRules, Sc
 from geo_diloco.protocol.amendments import Changes
 from geo_diloco.protocol.effects import Note, Send
 from geo_diloco.protocol.events import BytesMoved, SampleTaken, StepDone
+from geo_diloco.protocol.identity import HelloInfo
 from geo_diloco.protocol.messages import Contribution, Progress, TrainingLimit
 from geo_diloco.protocol.reasons import Why
 from geo_diloco.sim.protocol import world
@@ -154,6 +155,24 @@ def test_the_others_train_the_share_of_a_learner_that_dies_with_it(death):
     ending = Ending(plan_of(sync=sync), die)
     assert ending.codes[Why.CLOSED_EARLY.name] == 1
     assert BUDGET <= ending.ledger.tokens_total() <= BUDGET + 2 * 8 * STEP_TOKENS
+
+
+@pytest.mark.parametrize(
+    ("itself", "others", "is_volunteer"),
+    [(True, False, True), (False, True, False), (None, True, True), (None, False, False), (None, None, False)],
+)
+def test_the_work_of_a_dead_volunteer_is_not_missed(monkeypatch, itself, others, is_volunteer):
+    """A learner of an older release says None."""
+
+    def hello(host, address):
+        return HelloInfo(host=host, address=address, is_volunteer=itself if host.startswith("host 3,") else others)
+
+    monkeypatch.setattr("geo_diloco.sim.protocol.process.HelloInfo", hello)
+    plan = plan_of(learners(*[STEP_MS] * 3), stop=StopSpec(minutes=0.1))
+    ending = Ending(plan, lambda run: run.world.hosts[3].process.crash(with_host=False))
+    status = ending.run.world.syncer().core.status(ending.run.world.clock.now)
+    assert [each.is_volunteer for each in status.learners if not each.connected] == [is_volunteer]
+    assert (status.missing_work is None) == is_volunteer
 
 
 @pytest.mark.parametrize(("budgets", "fewest", "most"), [(8, 4, 12), (400, 85, 101)], ids=["short", "long"])

@@ -28,6 +28,18 @@ def beside(doing, others=1, **fields):
     return {"learners": working + learner(doing, host="north (cpu)", step=9, **fields)["learners"]}
 
 
+def volunteers(*doing, site=None, **fields):
+    """A run that has merged in this term, with a volunteer for each activity, and perhaps a site."""
+    facts = {"step": 9, "idle_s": 900.0} | fields
+    rows = [learner(each, peer=f"{number:064x}", is_volunteer=True, **facts) for number, each in enumerate(doing)]
+    rows += [learner(site, host="north (cpu)", **facts)] if site else []
+    return {"learners": [each["learners"][0] for each in rows], "rounds": [{}]}
+
+
+def overloaded(code):
+    return {"bottleneck": {"code": code, "for_s": 900.0, "cause": "Links are slow.", "remedy": "Wait longer."}}
+
+
 def waited(seconds, reason="quorum: 0 of 1 fresh, 1 live"):
     return {
         "activity": {"idle_s": seconds, "commit_age_s": seconds},
@@ -48,6 +60,7 @@ def relayed(**fields):
     return {"relay": {"address": "192.0.2.9:31331", "measured_s": 60.0, "limit_bytes_per_s": 10**6} | fields}
 
 
+ONE_FRAGMENT_WAITS = {"waiting": waited(90)["waiting"]}
 RELAY_DOWN = relayed(problem="the relay does not answer")
 
 
@@ -100,6 +113,22 @@ def status(changes):
         (beside("paused", idle_s=900.0), "healthy"),
         (beside("starting", idle_s=90.0), "healthy"),
         (beside("starting", idle_s=900.0), "degraded learners_silent"),
+        *((volunteers("training", each), "healthy") for each in ("away", "silent", "starting", "paused")),
+        *((volunteers("away", each), "healthy") for each in ("away", "silent", "starting", "paused", "leaving")),
+        (volunteers("away") | waited(90), "stalled no_learners"),
+        (volunteers("silent") | waited(90), "stalled learners_silent"),
+        (volunteers("away") | {"term": 2, "rounds": []}, "degraded new_syncer"),
+        (volunteers(*["training"] * 40, site="away"), "degraded learners_silent"),
+        (volunteers("away", "away", site="silent"), "degraded learners_silent"),
+        (volunteers("away", site="training"), "healthy"),
+        (volunteers("training", "excluded"), "degraded work_rejected"),
+        (volunteers("training, uploading fragment 0") | ONE_FRAGMENT_WAITS, "healthy"),
+        (volunteers("training, uploading fragment 0") | waited(90), "degraded slow_uploads"),
+        (volunteers("training") | {"waiting": waited(90, "merging")["waiting"]}, "degraded round_overdue"),
+        (volunteers("training") | overloaded("downlinks"), "healthy"),
+        (volunteers("training") | overloaded("merging"), "degraded overloaded"),
+        (volunteers(site="training") | overloaded("downlinks"), "degraded overloaded"),
+        (volunteers(site="away", idle_s=1.0), "stalled no_learners"),
         (losses(26.6, 3.68, 3.79) | {"rollback": 1}, "healthy"),
         (losses(26.6, 3.68, 4.2) | {"rollback": 1}, "degraded loss_rising"),
         (losses(3.68, 3.68, 3.68, 3.68, 3.79, 3.79), "degraded loss_rising"),
@@ -171,6 +200,11 @@ def test_problems_call_sites_by_their_names():
 )
 def test_the_title_has_the_share_of_the_limit(rule, state):
     assert status_lines(status({"schedule": rule, "progress": 0.33}))[0].endswith(state)
+
+
+def test_a_healthy_run_of_volunteers_still_names_its_slow_links():
+    summary = assess(status(volunteers("training") | overloaded("ingress"))).summary
+    assert summary.endswith("ago. Links are slow. Wait longer.")
 
 
 def test_a_slow_relays_remedy_has_the_interval_that_would_fit():

@@ -42,6 +42,12 @@ def test_a_silent_learner_is_not_counted_and_has_no_old_values():
         assert by_name(metric) == {"south": values[metric]}
 
 
+def test_a_silent_volunteer_raises_no_alert():
+    text = exposition({"doing": "silent", "idle_s": 390.0, "is_volunteer": True})
+    assert [each.value for each in samples(text, "learner_silent_seconds")] == [0]
+    assert samples(text, "learners")[0].value == 0
+
+
 def test_only_the_largest_contributors_get_series():
     text = exposition(*({"tokens_merged": index} for index in range(1000)))
     assert samples(text, "learners")[0].value == 1000

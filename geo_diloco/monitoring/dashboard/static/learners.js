@@ -51,8 +51,10 @@ function stateOf(learner, standing, finished, isStale) {
   if (standing?.state === "excluded") return { state: "excluded", tone: "bad", reason };
   if (finished) return { state: "finished", tone: "", reason };
   if (learner.connected === undefined) return { state: isStale ? "unknown" : "left", tone: "", reason };
+  if (!learner.connected && learner.is_volunteer) return { state: "left", tone: "", reason };
   if (!learner.connected) return { state: "disconnected", tone: "warn", reason };
-  return { state: learner.doing || "connected", tone: standing || learner.doing_code === "silent" ? "warn" : "", reason };
+  const isMissed = learner.doing_code === "silent" && !learner.is_volunteer;
+  return { state: learner.doing || "connected", tone: standing || isMissed ? "warn" : "", reason };
 }
 
 function compare(first, second) {

@@ -39,6 +39,37 @@ def test_only_learners_that_are_lost_count_and_they_count_once(meanwhile, second
     assert (info.outage_s if info else 0) == seconds
 
 
+STATES = {
+    "T": TRAINING,
+    "A": AWAY,
+    "S": replace(TRAINING, doing=Why.SILENT()),
+    "G": replace(AWAY, said_goodbye=True),
+    "-": replace(TRAINING, step=0, doing=Why.STARTING()),
+}
+
+
+@pytest.mark.parametrize(
+    ("courses", "quorum", "seconds"),
+    [
+        (["TTTTTT", "TAAATT", "TTSSSS", "TTTAAA"], 1, 0),
+        (["TAAAAA", "TTGGGG", "-----T"], 1, 0),
+        (["TAATTT", "TSSSSS"], 1, 30),
+        (["TAAAAA", "----TT"], 1, 40),
+        (["TTTAAA"], 1, 30),
+        (["TTTTTT", "TAATTT"], 2, 30),
+    ],
+    ids=["others train", "the last says goodbye", "all are cut off", "a newcomer ends it", "until the end", "quorum"],
+)
+def test_volunteers_are_missed_only_while_nothing_can_be_merged(courses, quorum, seconds):
+    """A course has a volunteer's state at every tenth second."""
+    meter = SetbackMeter(None)
+    for tick, letters in enumerate(zip(*courses, strict=True)):
+        learners = [replace(STATES[each], peer=str(number), is_volunteer=True) for number, each in enumerate(letters)]
+        meter.observe(learners, 10_000 * tick, has_syncer=True, is_over=tick == 5, quorum=quorum)
+    info = meter.info(SimpleNamespace(missing_work=None))
+    assert (info.outage_s if info else 0) == seconds
+
+
 def test_the_lines_name_a_sleep_and_missing_work_also_after_a_restart():
     meter = SetbackMeter(None)
     for now in (0, 180_000):
