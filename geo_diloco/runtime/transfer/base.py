@@ -68,6 +68,7 @@ class Transfer:
             streams_allowed=self.transfers.streams_allowed,
             on_sent=self._sent,
             congestion=bandwidth.granted_congestion,
+            limit=(bandwidth.down if direction == "down" else bandwidth.up).bytes_per_s,
         )
         try:
             return await self.scheduler.run(channels)

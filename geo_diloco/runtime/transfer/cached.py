@@ -141,6 +141,7 @@ class _CachedDownload:
         transfers = self._transfers
         url = f"{cache_url}/{name}"
         route = transfers.routes.to(cache_url)
+        await transfers.bandwidth.wait_for_turn(size)
         began_at = monotonic()
         chunks = []
         async with (
@@ -152,12 +153,11 @@ class _CachedDownload:
             route.answered(monotonic() - began_at)
             if answer.content_length != size:
                 raise RemoteProtocolError(f"the relay sent {answer.content_length} bytes, expected {size}")
-            async for chunk in answer.content.iter_any():
-                deadline.touch()
-                await transfers.bandwidth.down.take(len(chunk), touch=deadline.touch)
-                transfers.counters.blob_in += len(chunk)
-                transfers.bandwidth.registry.moved(self._progress, len(chunk), f"http://{answer.url.authority}")
-                left = self._progress.total - self._progress.done
-                transfers.cache_streams.moved(len(chunk), left=left, round_trip_s=route.round_trip_s)
-                chunks.append(chunk)
+            with transfers.meter.receiving():
+                async for chunk in transfers.bandwidth.chunks_of(answer):
+                    await transfers.receive(len(chunk), deadline)
+                    transfers.bandwidth.registry.moved(self._progress, len(chunk), f"http://{answer.url.authority}")
+                    left = self._progress.total - self._progress.done
+                    transfers.cache_streams.moved(len(chunk), left=left, round_trip_s=route.round_trip_s)
+                    chunks.append(chunk)
         return b"".join(chunks)

@@ -7,18 +7,19 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
 from typing import Any, Literal, cast
 
 from geo_diloco.protocol.messages import BlobRef
-from geo_diloco.runtime.net.client import ByteCounters, Session, make_session
+from geo_diloco.runtime.net.client import ByteCounters, Deadline, Response, Session, make_session
 from geo_diloco.runtime.net.connector import PeerConnector
 from geo_diloco.runtime.net.sockets import congestion_granted
+from geo_diloco.runtime.transfer.meter import DownloadMeter
 from geo_diloco.runtime.transfer.routes import STREAMS_FIRST, STREAMS_MAX, Routes, StreamTuner, TunedStreams
-from geo_diloco.runtime.transfer.throttle import Quota, Shaper
+from geo_diloco.runtime.transfer.throttle import AHEAD_S, PORTION_BYTES, Quota, Shaper
 
 Direction = Literal["up", "down"]
 CACHED_PIECES_MAX = 32
@@ -152,8 +153,6 @@ _RECEIVE_BYTES_USUAL = 64 << 10
 _RECEIVE_BYTES_MIN = 16 << 10
 _SLOW_S = 0.125
 """At a low download limit, a receive buffer holds only this many seconds of data, but never less than the minimum."""
-_AHEAD_S = 0.5
-"""How much all streams of a download together may buffer in the kernel, in seconds of the download limit."""
 CONTROLS = {"auto": ("bbr",), "bbr": ("bbr",), "cubic": ("cubic",), "system": ()}
 """The congestion control algorithms to request for each setting. If none is available, the default is used."""
 
@@ -195,7 +194,18 @@ class BandwidthLimits:
         """The maximum parallel streams of one download. The kernel doubles each requested buffer size."""
         if self.down.is_open:
             return STREAMS_MAX
-        return max(1, min(STREAMS_MAX, int(_AHEAD_S * self.down.bytes_per_s / (2 * self.receive_bytes))))
+        return max(1, min(STREAMS_MAX, int(AHEAD_S * self.down.bytes_per_s / (2 * self.receive_bytes))))
+
+    async def wait_for_turn(self, size: int) -> None:
+        """Wait until the download limit has room for a request. With two streams, it never idles for a round trip."""
+        await self.down.wait_for_turn(size, streams=max(2, self.download_streams_max))
+
+    def chunks_of(self, response: Response) -> AsyncIterator[bytes]:
+        """Return a response's body in chunks. Under a download limit they are small, so that all streams advance."""
+        if self.down.is_open:
+            return response.content.iter_any()
+        size = max(self.down.portion(PORTION_BYTES), int(_RECEIVE_S * self.down.bytes_per_s))
+        return response.content.iter_chunked(size)
 
     def status(self) -> dict[str, Any]:
         """Return the configured limits and the active transfers, for `status`."""
@@ -219,6 +229,19 @@ class TransferContext:
     bandwidth: BandwidthLimits = field(default_factory=BandwidthLimits)
     routes: Routes = field(default_factory=Routes)
     cache_streams: TunedStreams = field(default_factory=lambda: TunedStreams(_CACHE_TUNER))
+    meter: DownloadMeter = field(default_factory=DownloadMeter)
+
+    @property
+    def download_bytes_per_s(self) -> int:
+        """The rate that the link and the download limit allow, or 0 if it is unknown."""
+        return self.bandwidth.down.capped(self.meter.bytes_per_s)
+
+    async def receive(self, size: int, deadline: Deadline) -> None:
+        """Wait until the download limit lets a chunk of a blob pass, and count it."""
+        deadline.touch()
+        await self.bandwidth.down.take(size, touch=deadline.touch)
+        self.counters.blob_in += size
+        self.meter.received(size)
 
     def streams_allowed(self, url: str) -> int:
         """Return how many blob requests the server at `url` lets this peer have open."""

@@ -6,7 +6,6 @@ import asyncio
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from functools import partial
 from time import monotonic
 
 from geo_diloco.errors import BlobError, TransferError
@@ -226,6 +225,8 @@ class _DownloadChannel:
         if is_single_source := not self._job.single_source_pieces.isdisjoint(span.pieces()) and span.num_bytes == size:
             await asyncio.to_thread(transfer.store.drop_unfinished, transfer.ref, span.pieces()[0])
             self._job.senders.pop(span.pieces()[0], None)
+        with transfer.scheduler.held(span):
+            await transfer.transfers.bandwidth.wait_for_turn(span.num_bytes)
         if not self._job.has_index:
             headers[INDEX_WANTED_HEADER] = "1"
         skipped_query, requested_at = self._skipped_query, monotonic()
@@ -243,14 +244,12 @@ class _DownloadChannel:
                 raise TransferRefused(
                     f"{address_from_url(url)} sent {response.content_length} bytes, expected {expected}"
                 )
-            async for chunk in response.content.iter_any():
-                deadline.touch()
-                await transfer.transfers.bandwidth.down.take(
-                    len(chunk), touch=partial(self._on_throttled, span, deadline)
-                )
-                transfer.transfers.counters.blob_in += len(chunk)
-                transfer.moved(self, len(chunk), span)
-                at = await self._store_chunk(at, chunk, is_single_source=is_single_source)
+            with transfer.transfers.meter.receiving():
+                async for chunk in transfer.transfers.bandwidth.chunks_of(response):
+                    with transfer.scheduler.held(span):
+                        await transfer.transfers.receive(len(chunk), deadline)
+                    transfer.moved(self, len(chunk), span)
+                    at = await self._store_chunk(at, chunk, is_single_source=is_single_source)
 
     async def _check_response(self, response: Response, *, skipped_query: bool) -> None:
         """Check a response's status, and store the index from its headers if the index is still needed."""
@@ -269,10 +268,6 @@ class _DownloadChannel:
         async with self._job.index_lock:
             if not self._job.has_index:
                 await self._store_index(index)
-
-    def _on_throttled(self, span: Span, deadline: Deadline) -> None:
-        deadline.touch()
-        self._transfer.scheduler.throttled(self, span)
 
     async def _store_chunk(self, at: int, chunk: bytes, *, is_single_source: bool) -> int:
         """Write `chunk`, which starts at offset `at` of the blob, into its pieces, and return the next offset."""

@@ -3,6 +3,8 @@
 Channels take spans from one queue, and the remainder of an interrupted span goes back. A channel that stalls, fails or
 sends corrupt data is dropped and backed off, unless it is the only one and retries still make progress. Near the end,
 idle channels take over from much slower ones. The transfer fails when no channel is left.
+
+Time that a request spends waiting for this peer's own rate limit never counts against its channel.
 """
 
 from __future__ import annotations
@@ -10,7 +12,8 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from collections.abc import Callable, Collection, Coroutine, Sequence
+from collections.abc import Callable, Collection, Coroutine, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
@@ -70,6 +73,10 @@ class SpanRequest:
     active_at: float
     """When the request last made progress or waited for the local rate limit."""
     moved: int = 0
+    is_held: bool = False
+    """Whether the request is waiting for the local rate limit."""
+    held_s: float = 0.0
+    """How long it has waited for the limit so far."""
     is_ending: bool = False
     """Whether the remaining bytes are already in transit, so that another request may start."""
     is_taken_over: bool = False
@@ -80,9 +87,13 @@ class SpanRequest:
     def rate(self) -> float:
         return self.moved / max(self.active_at - self.began_at, 0.01)
 
+    def age_s(self, now: float) -> float:
+        """Return how long the request has been waiting for the other end."""
+        return now - self.began_at - self.held_s
+
     def left_s(self, now: float) -> float:
-        """Estimate the seconds until the request completes, from its rate so far."""
-        return (self.size - self.moved) * max(now - self.began_at, 0.1) / max(self.moved, 1)
+        """Estimate the seconds that the other end needs to complete the request, from its rate so far."""
+        return (self.size - self.moved) * max(self.age_s(now), 0.1) / max(self.moved, 1)
 
 
 @dataclass(eq=False)
@@ -180,12 +191,14 @@ class TransferScheduler:
         streams_allowed: Callable[[str], int] = lambda url: STREAMS_ALLOWED_MAX,
         on_sent: Callable[[], None] = lambda: None,
         congestion: str = "",
+        limit: float = 0.0,
     ) -> None:
         """`streams_max` limits each channel's streams, and `congestion` is this peer's congestion control.
 
         `streams_allowed` returns a server's limit on the open requests of all transfers with it. `on_sent` is called
-        when nothing remains to be written.
+        when nothing remains to be written. `limit` is this peer's rate limit in the transfer's direction, or 0.
         """
+        self._limit = limit
         self._congestion = congestion
         self._on_sent = on_sent
         self._missing = missing
@@ -215,7 +228,7 @@ class TransferScheduler:
         if request is None:
             return
         if not request.moved and channel.is_download:
-            state.route.grace_s = min(state.route.grace_s, TAKEOVER_FACTOR * (request.active_at - request.began_at))
+            state.route.grace_s = min(state.route.grace_s, TAKEOVER_FACTOR * request.age_s(request.active_at))
         request.moved += size
         in_flight = request.rate() * state.route.round_trip_s * channel.is_download
         if not request.is_ending and request.size - request.moved <= min(in_flight, request.size / 2):
@@ -226,11 +239,26 @@ class TransferScheduler:
             self._on_sent()
 
     def _is_all_written(self) -> bool:
-        return all(request.moved >= request.size for state in self._channels for request in state.requests.values())
+        return all(request.moved >= request.size for request in self._requests())
 
-    def throttled(self, channel: Channel, span: Span) -> None:
-        """Record that a request is waiting for the local rate limit, so that it is not taken for silent."""
-        self._mark_active(next(each for each in self._channels if each.channel is channel), span)
+    @contextmanager
+    def held(self, span: Span | None) -> Iterator[None]:
+        """Enclose a request's wait for the local rate limit, so that it is taken for neither silent nor slow."""
+        request = next((each for each in self._requests() if each.span is span), None) if self._limit else None
+        if request is None:
+            yield
+            return
+        held_at = time.monotonic()
+        request.is_held = True
+        try:
+            yield
+        finally:
+            request.is_held = False
+            request.active_at = time.monotonic()
+            request.held_s += request.active_at - held_at
+
+    def _requests(self) -> Iterator[SpanRequest]:
+        return (request for state in self._channels for request in state.requests.values())
 
     def _mark_active(self, state: ChannelState, span: Span) -> SpanRequest | None:
         request = next((each for each in state.requests.values() if each.span is span), None)
@@ -304,7 +332,8 @@ class TransferScheduler:
                 continue
             so_far = sum(each.moved for each in self._channels)
             wanted = FALLBACK_FRACTION * state.route.bytes_per_s or self._remaining_bytes() / UNMEASURED_WAIT_S
-            if so_far <= moved or (so_far - moved) / state.delay_s < wanted:
+            is_slow = so_far <= moved or (so_far - moved) / state.delay_s < wanted
+            if is_slow and not any(request.is_held for request in self._requests()):
                 return
             begin, moved = time.monotonic(), so_far
 
@@ -414,7 +443,7 @@ class TransferScheduler:
             if len(state.requests) >= min(REQUESTS_PER_STREAM_MAX * streams, allowed):
                 break
             span = self._missing.take(
-                streams, state.available, bytes_per_s=rate, at_least=in_flight, congestion=congestion
+                streams, state.available, bytes_per_s=rate, at_least=in_flight, congestion=congestion, limit=self._limit
             )
             if span is None:
                 break
@@ -451,7 +480,7 @@ class TransferScheduler:
 
     def _remaining_bytes(self) -> int:
         """Return the bytes that remain to be transferred, over all channels."""
-        in_flight = sum(request.size - request.moved for each in self._channels for request in each.requests.values())
+        in_flight = sum(request.size - request.moved for request in self._requests())
         return self._missing.num_bytes + in_flight
 
     async def _on_request_done(self, state: ChannelState, task: asyncio.Task[None]) -> None:
@@ -517,7 +546,8 @@ class TransferScheduler:
     def _take_over(self, state: ChannelState, own_rate: float) -> None:
         """Cancel a silent or very slow request that holds up the transfer, so that another stream resumes its span.
 
-        The bytes in flight are lost, but a slow request has few.
+        The bytes in flight are lost, but a slow request has few. One that the local limit holds back has full buffers,
+        and another stream would be no faster.
         """
         now = time.monotonic()
         if self._missing.has_any_of(state.available):
@@ -525,14 +555,13 @@ class TransferScheduler:
         slowest: tuple[float, asyncio.Task[None], ChannelState] | None = None
         for other in self._channels:
             for task, request in other.requests.items():
-                if request.is_taken_over or not (
-                    state.available is None or set(request.span.pieces()) <= set(state.available)
-                ):
+                is_available = state.available is None or set(request.span.pieces()) <= set(state.available)
+                if request.is_taken_over or request.is_held or not is_available:
                     continue
                 rate = _sibling_rate(state, request, now) if other is state else own_rate
                 if rate is None:
                     continue
-                if now - request.began_at < other.route.grace_s:
+                if request.age_s(now) < other.route.grace_s:
                     continue
                 if other is not state and now - request.active_at > SILENT_S + 4 * other.route.round_trip_s:
                     request.is_taken_over = request.is_silent = True
@@ -542,7 +571,7 @@ class TransferScheduler:
                 left_s = request.left_s(now)
                 margin_s = max(TAKEOVER_MARGIN_S, 4 * state.route.round_trip_s)
                 is_too_slow = left_s > margin_s + (TAKEOVER_FACTOR * left / rate if rate >= 1.0 else UNMEASURED_WAIT_S)
-                is_due = now - request.began_at > 2 * margin_s * 2**request.takeovers
+                is_due = request.age_s(now) > 2 * margin_s * 2**request.takeovers
                 if is_too_slow and is_due and (slowest is None or left_s > slowest[0]):
                     slowest = (left_s, task, other)
         if slowest is not None:

@@ -82,12 +82,14 @@ class MissingRanges:
         bytes_per_s: float = 0.0,
         at_least: int = SPAN_BYTES_MIN,
         congestion: str = "",
+        limit: float = 0.0,
     ) -> Span | None:
         """Assign a span to one of `num_streams` streams, or return None if none is available.
 
         `available` lists the allowed pieces. `bytes_per_s` is one stream's rate; while it is unknown, a span is
         at most one piece. `at_least` is the minimum size, unless the stream's share of the remainder is smaller.
-        `congestion` is the sender's congestion control. Partly moved pieces come first, because they occupy memory.
+        `congestion` is the sender's congestion control, and `limit` is this peer's rate limit, if it has one. Partly
+        moved pieces come first, because they occupy memory.
         """
         first: Range | None = None
         for each in self._allowed(available):
@@ -102,6 +104,8 @@ class MissingRanges:
         size_max = min(size_max, int(SPAN_S * bytes_per_s) if bytes_per_s else PIECE_BYTES)
         if congestion == "bbr" and self._size <= PIECE_BYTES:
             size_max = max(size_max, self._size // -(-self._size // BBR_SPAN_BYTES))
+        if limit:
+            size_max = min(size_max, int(SPAN_S * limit))
         begin, end = first
         if not self._whole_pieces.intersection(Span(begin, end).pieces()):
             end = _end_of(begin, end, max(SPAN_BYTES_MIN, min(at_least, share), size_max))

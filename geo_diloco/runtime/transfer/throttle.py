@@ -19,6 +19,15 @@ BURST_S = 0.1
 """The burst allowed after a pause, in seconds of the rate."""
 PORTION_BYTES = 16 << 10
 """The chunk size of rate-limited transfers. Small chunks keep one stream from starving the others."""
+PORTION_BYTES_MIN = 2 << 10
+"""At a low rate, a chunk is only as large as a burst, but not smaller than this."""
+AHEAD_S = 0.5
+"""How far requests may run ahead of a download limit, in seconds of the rate."""
+TURN_BYTES_MIN = 32 << 10
+"""A smaller request needs no turn. Its response fits into the buffers, and is usually an update that is urgent."""
+TURN_S_MAX = 2.0
+"""The longest that a request keeps the next one back, unless the limit is fully used. Its source may have stalled."""
+_TURN_POLL_S = 0.05
 _SLEEP_S_MAX = 1.0
 
 
@@ -37,6 +46,11 @@ class Shaper:
         self._spend = spend
         self._clock = clock
         self._bucket = TokenBucket(bytes_per_s, BURST_S, clock(), starts_full=False) if bytes_per_s else None
+        self._waiting: set[asyncio.Task[object] | None] = set()
+        """The tasks that are waiting in `take`."""
+        self._turns: dict[asyncio.Task[object], float] = {}
+        """The tasks that have a turn, and when the limit will have let the response of each pass."""
+        self._turn_queue = asyncio.Lock()
 
     @property
     def is_open(self) -> bool:
@@ -44,7 +58,13 @@ class Shaper:
 
     def portion(self, unlimited: int) -> int:
         """Return the chunk size to use, which is `unlimited` if there is no rate limit."""
-        return unlimited if self._bucket is None else min(unlimited, PORTION_BYTES)
+        if self._bucket is None:
+            return unlimited
+        return min(unlimited, PORTION_BYTES, max(PORTION_BYTES_MIN, int(BURST_S * self.bytes_per_s)))
+
+    def capped(self, bytes_per_s: int) -> int:
+        """Return a measured rate, or the limit if that is lower. A burst makes a small transfer seem faster."""
+        return bytes_per_s if self._bucket is None else min(bytes_per_s, int(self.bytes_per_s))
 
     def reserve(self, size: int) -> float:
         """Count `size` bytes, and return the seconds to wait first. The wait depends only on earlier bytes."""
@@ -59,10 +79,39 @@ class Shaper:
         """Wait until `size` bytes may pass. `touch` is called meanwhile, so that the wait does not count as a stall."""
         self._spend(size)
         wait_s = self.reserve(size)
-        while wait_s > 0.0:
-            await asyncio.sleep(min(wait_s, _SLEEP_S_MAX))
-            wait_s -= _SLEEP_S_MAX
-            touch()
+        if wait_s <= 0.0:
+            return
+        task = asyncio.current_task()
+        self._waiting.add(task)
+        try:
+            while wait_s > 0.0:
+                await asyncio.sleep(min(wait_s, _SLEEP_S_MAX))
+                wait_s -= _SLEEP_S_MAX
+                touch()
+        finally:
+            self._waiting.discard(task)
+
+    async def wait_for_turn(self, size: int, *, streams: int) -> None:
+        """Wait until the current task may request `size` bytes. Its turn lasts until it ends, or asks for another.
+
+        A response fills its connection's buffers at the link's full speed. Many at once would exceed the limit, and
+        each would then be read so slowly that its server gives up. Requests therefore start in order at the pace of the
+        limit, and none starts while the limit holds back `streams` others.
+        """
+        task = asyncio.current_task()
+        if self._bucket is None or size < TURN_BYTES_MIN or task is None:
+            return
+        self._turns.pop(task, None)
+        async with self._turn_queue:
+            while not self._has_room(streams):  # noqa: ASYNC110 (it depends on the time)
+                await asyncio.sleep(_TURN_POLL_S)
+            begins_at = max([self._clock(), *self._turns.values()])
+            self._turns[task] = begins_at + min(TURN_S_MAX, size / self.bytes_per_s)
+
+    def _has_room(self, streams: int) -> bool:
+        self._turns = {task: ends_at for task, ends_at in self._turns.items() if not task.done()}
+        is_due = max(self._turns.values(), default=0.0) <= self._clock() + AHEAD_S
+        return is_due and len(self._waiting.intersection(self._turns)) < streams
 
 
 WRITE_EVERY_BYTES = 16 << 20

@@ -55,6 +55,7 @@ async def upload_blob(
 
     Raises TransferRefused or TransferError.
     """
+    await transfers.bandwidth.up.take(0)  # the wait for earlier bytes is no part of this upload's time
     route = transfers.routes.to(base_url)
     transfer = Transfer(transfers, ref, store, stall_s, MissingRanges(ref.size, [(0, ref.size)]))
     if not route.is_congested:
@@ -67,7 +68,7 @@ async def upload_blob(
         if channel.is_complete:
             if transfer.sent_at:
                 route.confirmed(monotonic() - transfer.sent_at)
-            return transfer.upload_bytes_per_s(route)
+            return transfers.bandwidth.up.capped(transfer.upload_bytes_per_s(route))
     raise TransferError(
         f"{address_from_url(transfer.url(base_url))} is still incomplete after {ROUNDS_MAX} upload attempts"
     )
@@ -170,7 +171,8 @@ class _UploadChannel:
             while data:
                 chunk = data[: up.portion(chunk_size())]
                 data = data[len(chunk) :]
-                await up.take(len(chunk), touch=deadline.touch)
+                with transfer.scheduler.held(span):
+                    await up.take(len(chunk), touch=deadline.touch)
                 yield chunk
                 deadline.touch()
                 transfer.transfers.counters.blob_out += len(chunk)
