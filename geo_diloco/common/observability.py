@@ -158,23 +158,32 @@ class EventLog:
 
 
 class TaskProgress:
-    """Logs the progress of a long task in megabytes: at its start, then every few seconds."""
+    """Logs the progress of a long task in megabytes: at its start, then every few seconds with the time left."""
 
     def __init__(self, log: EventLog, topic: str, description: str, total_bytes: int, *, has_bar: bool = False) -> None:
         self.done = 0
         self._has_bar = has_bar
         self._log, self._topic, self._description, self._total = log, topic, description, total_bytes
         self._logged_at = time.monotonic()
+        self._first: tuple[float, int] | None = None
+        """The time and the bytes of the first update. These bytes may stem from an earlier attempt."""
         log.note(topic, f"{description} ({total_bytes / 1e6:,.1f} MB)")
 
     def update(self, done_bytes: int) -> None:
         self.done = done_bytes
+        self._first = self._first or (time.monotonic(), done_bytes)
         if time.monotonic() - self._logged_at >= PROGRESS_EVERY_S:
             self._logged_at = time.monotonic()
             amount = f"{done_bytes / 1e6:,.1f} of {self._total / 1e6:,.1f} MB"
             filled = "#" * (_BAR_WIDTH * done_bytes // max(1, self._total))
             bar = f"[{filled:-<{_BAR_WIDTH}}] " if self._has_bar else ""
-            self._log.note(self._topic, f"{self._description}: {bar}{amount}")
+            self._log.note(self._topic, f"{self._description}: {bar}{amount}{self._time_left(*self._first)}")
+
+    def _time_left(self, first_at: float, first_bytes: int) -> str:
+        if not first_bytes < self.done < self._total:
+            return ""
+        left_s = (time.monotonic() - first_at) * (self._total - self.done) / (self.done - first_bytes)
+        return f", about {duration_text(max(1.0, left_s))} left"
 
 
 def printable(text: str) -> str:
@@ -189,6 +198,14 @@ def size_text(num_bytes: int, digits: int = 3) -> str:
         if (value := rounded / factor) >= 1:
             return f"{value:,.{max(0, digits - len(str(int(value))))}f} {unit}"
     return f"{num_bytes} bytes"
+
+
+def duration_text(seconds: float) -> str:
+    if seconds < 90:
+        return f"{seconds:.0f} s"
+    if seconds < 5400:
+        return f"{seconds / 60:.0f} min"
+    return f"{seconds / 3600:.1f} h" if seconds < 48 * 3600 else f"{seconds / 86400:.1f} days"
 
 
 def compared_sizes(first: int, second: int) -> tuple[str, str]:

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from statistics import median
 from typing import Literal
 
+from geo_diloco.common.observability import duration_text as duration_text
 from geo_diloco.common.observability import printable
 from geo_diloco.common.scoring import interval_text
 from geo_diloco.common.wording import text_of
@@ -41,14 +42,6 @@ class Failover:
 
     The signs of a former standby are a second elector, an unreachable standby or a syncer that is not the founder.
     """
-
-
-def duration_text(seconds: float) -> str:
-    if seconds < 90:
-        return f"{seconds:.0f} s"
-    if seconds < 5400:
-        return f"{seconds / 60:.0f} min"
-    return f"{seconds / 3600:.1f} h" if seconds < 48 * 3600 else f"{seconds / 86400:.1f} days"
 
 
 def setback_lines(setbacks: SetbacksInfo | None) -> list[str]:

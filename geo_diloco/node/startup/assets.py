@@ -23,6 +23,7 @@ PARALLEL_DOWNLOADS = 8
 FALLBACK_S = 2.0
 """Delay before each further mirror is asked."""
 MIRRORS_REFRESH_S = 60.0
+FOLLOW_EVERY_S = 1.0
 
 
 def check_download(what: str, needed: int, *, max_disk: int, remedy: str = "") -> None:
@@ -32,6 +33,15 @@ def check_download(what: str, needed: int, *, max_disk: int, remedy: str = "") -
         raise DiskShortageError(
             f"with {what}, this peer needs {need}, and --max-disk allows it {allowed}; pass a higher --max-disk{remedy}"
         )
+
+
+async def follow_downloads(
+    transfers: TransferContext, what: str, finished: Sequence[BlobRef], progress: TaskProgress
+) -> None:
+    """Update `progress` until cancelled, from the finished blobs and the running downloads that are named `what`."""
+    while True:
+        await asyncio.sleep(FOLLOW_EVERY_S)
+        progress.update(sum(ref.size for ref in finished) + transfers.bandwidth.registry.bytes_done(what))
 
 
 class Downloader:
@@ -63,16 +73,18 @@ class Downloader:
         if not queue:
             return
         progress = TaskProgress(self._log, "join", f"downloading {what}", total)
+        finished: list[BlobRef] = []
 
         async def work() -> None:
             while queue:
                 ref = queue.popleft()
                 await self.fetch(ref, store.blobs, what)
-                progress.update(progress.done + ref.size)
+                finished.append(ref)
 
         async with asyncio.TaskGroup() as group:
-            for _ in range(PARALLEL_DOWNLOADS):
-                group.create_task(work())
+            following = group.create_task(follow_downloads(self._transfers, what, finished, progress))
+            await asyncio.wait([group.create_task(work()) for _ in range(PARALLEL_DOWNLOADS)])
+            following.cancel()
 
     async def fetch(self, ref: BlobRef, store: BlobStore, what: str) -> None:
         """Download one blob, retrying until some peer has it."""

@@ -12,10 +12,11 @@ from collections import deque
 from collections.abc import Collection, Iterable, Sequence
 from pathlib import Path
 
-from geo_diloco.common.observability import EventLog
+from geo_diloco.common.observability import EventLog, TaskProgress
 from geo_diloco.errors import BlobError, RemoteProtocolError, TransferError
 from geo_diloco.manifest import Digest
 from geo_diloco.node.search import cancel_all
+from geo_diloco.node.startup.assets import follow_downloads
 from geo_diloco.protocol.messages import BlobRef, Snapshot
 from geo_diloco.runtime.net.client import fetch_snapshot
 from geo_diloco.runtime.storage.pieces import piece_size
@@ -31,8 +32,7 @@ BLOBS_AT_ONCE = 4
 """The number of concurrent downloads. A small blob occupies only one source, so several keep all sources busy."""
 HEAD_START_S = 1.0
 """How long to wait for the mirrors' answers before starting to download from the syncer alone."""
-PROGRESS_EVERY_S = 10.0
-"""The interval between progress messages."""
+_WHAT = "the run's state"
 
 
 class SnapshotDownload:
@@ -65,32 +65,28 @@ class SnapshotDownload:
     async def _fetch_all(self, missing: Sequence[BlobRef]) -> None:
         """Download the blobs. After a failure, finish the running downloads but start no more."""
         queue = deque(missing)
+        total = sum(blob.size for blob in missing)
+        progress = TaskProgress(self._log, "download", f"fetching {_WHAT}", total)
+        finished: list[BlobRef] = []
 
         async def fetch_in_turn() -> None:
             while queue:
                 blob = queue.popleft()
                 try:
-                    await fetch_blob(self._transfers, self._sources(blob), blob, self._store)
+                    await fetch_blob(self._transfers, self._sources(blob), blob, self._store, what=_WHAT)
                 except TransferError:
                     queue.clear()
                     raise
+                finished.append(blob)
 
         tasks = [asyncio.create_task(fetch_in_turn(), name="download") for _ in range(BLOBS_AT_ONCE)]
-        progress = asyncio.create_task(self._log_progress(missing), name="progress")
+        following = asyncio.create_task(follow_downloads(self._transfers, _WHAT, finished, progress), name="progress")
         try:
             await asyncio.wait(tasks)
             await asyncio.gather(*tasks)
-            self._log.note("download", f"fetched {sum(blob.size for blob in missing) / 1e6:.1f} MB")
+            self._log.note("download", f"fetched {total / 1e6:.1f} MB")
         finally:
-            await cancel_all([progress, *tasks])
-
-    async def _log_progress(self, missing: Sequence[BlobRef]) -> None:
-        """Log the progress until cancelled, so that a slow download does not look stuck."""
-        total_mb = sum(blob.size for blob in missing) / 1e6
-        while True:
-            done_mb = total_mb - await asyncio.to_thread(bytes_left, missing, self._store) / 1e6
-            self._log.note("download", f"fetching the run's state: {done_mb:.1f} of {total_mb:.1f} MB")
-            await asyncio.sleep(PROGRESS_EVERY_S)
+            await cancel_all([following, *tasks])
 
     async def _ask(self, url: str) -> None:
         """Record which blobs a mirror's current snapshot lists. Nothing else in that snapshot is trusted."""

@@ -207,7 +207,7 @@ def test_snapshot_is_downloaded_from_all_holders_in_parallel(tmp_path: Path) -> 
         sent = run.sent()
         assert 3.0 <= sum(sent) < 3.0 + DUPLICATE_SHARE, "two of theta, one of momentum, which both fragments share"
         assert all(each > 0.3 for each in sent), "one each, more or less"
-        assert "fetching the run's state: 0.0 of " in run.joiner.run_dir.log.read_text(), "it may take long"
+        assert "fetching the run's state (" in run.joiner.run_dir.log.read_text(), "it may take long"
 
     with_run(tmp_path, go, uplink=UPLINK)
 
