@@ -1,0 +1,1 @@
+"""An open pretraining run whose volunteers come and go, beside one machine."""
