@@ -68,7 +68,8 @@ class PeerSupervisor:
     def leave(self, reason: str) -> None:
         """Ask the peer to leave. Safe to call from any thread or a signal handler.
 
-        This starts the `--leave-within` timer, unless the reason is SIGINT (Ctrl-C).
+        This starts the `--leave-within` timer, unless the reason is SIGINT (Ctrl-C). A learner may then use as much
+        time to hand in its work, and its checkpoint has no limit.
         """
         deadline = None if reason == "SIGINT" else self._deadline
         is_first = self.control.leave_reason is None
@@ -76,12 +77,16 @@ class PeerSupervisor:
         if system.is_console_closing():
             reason = "the console was closed"
             within_s = 0.0  # the checkpoint comes first, and it keeps the unmerged work
+        text = f"{reason}: leaving"
+        if within_s is None and self._deadline is not None and self.control.activity == "training":
+            self.control.hand_in_s = self._deadline.work_s
+            text += " once the last work is handed in"
         self.control.leave(reason, within_s)
         if deadline is not None:
             deadline.start()
         self._on_leave()
         if is_first:
-            self._log.note("leave", f"{reason}: leaving")
+            self._log.note("leave", text)
 
     def report_contribution(self, topic: str = "contributed") -> None:
         if self.control.work.steps:

@@ -651,7 +651,7 @@ class Learner:
         self._executor.close()
         self.carry_out_orders()
         save_s = self._port.estimate_save_s(self._state_bytes())
-        plan = plan_leave(self.control.seconds_left(), save_s)
+        plan = plan_leave(self.control.seconds_left(), save_s, granted_s=self.control.hand_in_s)
         within_ms = max(1, round(plan.upload_s * 1000))
         self._port.send(StopRequested("leaving", within_ms=within_ms, has_ended=self._has_script_ended))
         is_released = False

@@ -32,6 +32,8 @@ class TrainingControl:
         self._on_leave: Callable[[str], None] | None = None
         self.pause_reasons: tuple[str, ...] = ()
         self.leave_reason: str | None = None
+        self.hand_in_s = 0.0
+        """How long the user lets the learner hand in its work if it leaves without a deadline."""
         self.work = WorkDone()
         """The learner's contribution so far, updated by the node."""
         self.activity: Literal["starting", "training", "paused"] = "starting"

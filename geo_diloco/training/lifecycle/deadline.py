@@ -19,13 +19,14 @@ class LeavePlan(NamedTuple):
     saves: bool
 
 
-def plan_leave(left_s: float | None, save_s: float | None) -> LeavePlan:
+def plan_leave(left_s: float | None, save_s: float | None, *, granted_s: float = 0.0) -> LeavePlan:
     """Divide the `left_s` seconds before the deadline between uploading and the last checkpoint.
 
     `save_s` is the checkpoint's estimated duration, if known. A checkpoint that can't finish in time is skipped.
+    Without a deadline, `granted_s` can lengthen the time for uploading.
     """
     if left_s is None:
-        return LeavePlan(UPLOAD_S, EXIT_S + SAVE_MARGIN * (save_s or 0.0), saves=True)
+        return LeavePlan(max(UPLOAD_S, granted_s), EXIT_S + SAVE_MARGIN * (save_s or 0.0), saves=True)
     upload_s = max(left_s - EXIT_S, left_s / 2)
     saves = save_s is None or save_s <= max(left_s, EXIT_S)  # a quick checkpoint is worth trying even when late
     if saves:

@@ -6,7 +6,7 @@ import socket
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from pathlib import Path
 
 import pytest
@@ -17,7 +17,8 @@ from geo_diloco.errors import RunDirError, SlowError, UserError
 from geo_diloco.node.control.channel import sockets_of
 from geo_diloco.node.control.commands import send_command
 from geo_diloco.node.control.supervisor import PeerSupervisor
-from geo_diloco.node.folder.rundir import hold
+from geo_diloco.node.folder.rundir import RunDir, hold
+from geo_diloco.training.lifecycle.deadline import plan_leave
 from tests.support.node.invites import INVITE
 
 Start = Callable[..., PeerSupervisor]
@@ -37,6 +38,17 @@ def start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Start]:
 
     with ExitStack() as stack:
         yield start
+
+
+def test_ctrl_c_grants_the_time_of_leave_within_but_sets_no_deadline(tmp_path: Path) -> None:
+    supervisor = PeerSupervisor("learner")
+    with closing(supervisor):
+        supervisor.start("2" * 40, RunDir(tmp_path), PeerConfig(leave_within=30), EventLog())
+        control = supervisor.control
+        control.activity = "training"
+        supervisor.leave("SIGINT")
+    plan = plan_leave(control.seconds_left(), save_s=100.0, granted_s=control.hand_in_s)
+    assert plan.saves and plan.upload_s == 26
 
 
 def test_several_peers_need_a_folder_or_an_invite(start: Start) -> None:
