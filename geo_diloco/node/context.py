@@ -10,7 +10,7 @@ from geo_diloco.common.observability import EventLog
 from geo_diloco.config import PeerConfig
 from geo_diloco.manifest import RunManifest
 from geo_diloco.node.folder.rundir import RunDir
-from geo_diloco.node.resources.disk import DiskMonitor
+from geo_diloco.node.resources.disk import DiskMonitor, keeps_history
 from geo_diloco.node.resources.estimates import Role, merge_threads
 from geo_diloco.numerics.fragments import Layout
 from geo_diloco.protocol.access import AccessRole
@@ -89,6 +89,11 @@ class NodeContext:
         peer = self.identity.peer_id
         credential = Credential.create(self.token, None, run=self.run, peer=peer) if self.token else None
         return Principal(self.run, self.identity, credential)
+
+    @property
+    def may_skip_updates(self) -> bool:
+        """Whether this peer may download the state in place of the entries and updates that it has missed."""
+        return self.trains and not (self.manifest.sync.lockstep or keeps_history(self.config))
 
     @cached_property
     def assets(self) -> AssetStore:

@@ -330,6 +330,8 @@ class UpdateLost:
 
     digest: Digest
     reason: str
+    is_skipped: bool = field(default=False, metadata=OPTIONAL)
+    """Whether peers may still have the update, but this one prefers the snapshot."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -277,6 +277,12 @@ class PeerMachine:
         """The number of durable commits that this peer has not applied yet."""
         return self._chain.fold.pending()
 
+    @property
+    def is_losing_ground(self) -> bool:
+        """Whether this learner's link has been busy for long, and has still brought less than the run produced."""
+        rates = None if self._learner is None else self._learner.downlink.rates()
+        return rates is not None and rates[0] < rates[1]
+
     def state_ledger(self) -> Ledger | None:
         """Return the ledger that matches the outer state exactly, or None while the state is between entries.
 

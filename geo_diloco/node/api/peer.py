@@ -378,6 +378,8 @@ class Peer:
         )
         self._learner = Learner(model, optimizer, handler.mailbox, setup, state)
         self._layout = layout
+        if not (self.finished or manifest.sync.lockstep):
+            self._learner.carry_out_orders()  # the first step must start from the weights that were fetched meanwhile
         if description:
             self._script.state_problem_when_known(script_model, self._learner.optimizers[0])
         if initial.checkpoint is not None and (step := self._learner.num_steps) > initial.checkpoint.step:

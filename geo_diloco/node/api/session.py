@@ -85,7 +85,7 @@ class PeerSession:
             initial = self.thread.wait(self.joined.start(layout, trains=True, device=device), check=self.check)
         assert self.node is not None and self.node.learner is not None
         handler = self.node.learner
-        self.thread.wait(handler.started.wait(), check=self.check)
+        self.thread.wait(self.node.wait_until_ready(), check=self.check)
         self.check()
         if handler.mailbox.failed is not None:
             raise handler.mailbox.failed

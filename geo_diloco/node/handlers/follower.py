@@ -3,12 +3,16 @@
 Downloads are retried for as long as the state machine needs them. An update counts as lost only when a syncer has the
 chain but not the blob; an elector may also push it in the meantime. On a learner, the newest Theta of each fragment is
 kept for adoption.
+
+A learner downloads a whole fragment once that is smaller than the fragment's missing updates, and leaves those out. An
+elector does not, because the run may be waiting for it to store them.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from typing import Protocol
 
@@ -28,6 +32,7 @@ from geo_diloco.manifest import Digest, FragmentId, Version
 from geo_diloco.node.context import NodeContext
 from geo_diloco.node.resources.disk import failure_cause
 from geo_diloco.node.resources.preflight import check_update
+from geo_diloco.node.search import cancel_all
 from geo_diloco.protocol.access import Rights
 from geo_diloco.protocol.effects import (
     ApplyUpdate,
@@ -53,6 +58,8 @@ from geo_diloco.runtime.wire.signed import Signed
 FETCHES_MAX = 4
 """The most small updates that are downloaded at once. `SourcePool` limits the large ones for each server."""
 ENTRIES_PER_FETCH = 256
+SKIPPED_VERSIONS_MIN = 3
+"""The fewest versions of a fragment that are worth skipping. A snapshot costs its server work, and is a little old."""
 
 
 class Donor(Protocol):
@@ -75,11 +82,20 @@ class FragmentSource(Protocol):
 class FollowerHandler:
     """Fetches, stores, applies and prunes chain entries. Every node has one."""
 
-    def __init__(self, ctx: NodeContext, driver: Driver, sources: Donor, resync: FragmentSource) -> None:
+    def __init__(
+        self,
+        ctx: NodeContext,
+        driver: Driver,
+        sources: Donor,
+        resync: FragmentSource,
+        skip_ahead: Callable[[], Awaitable[bool]] | None = None,
+    ) -> None:
+        """`skip_ahead` is called before entries are fetched, and returns whether it has loaded a chain base."""
         self._ctx, self._driver, self._sources, self._resync = ctx, driver, sources, resync
+        self._skip_ahead = skip_ahead
         self._slots = asyncio.Semaphore(FETCHES_MAX)
         self._wanted_from: int | None = None
-        self._is_fetching = False
+        self.is_fetching_entries = False
         self._requested = asyncio.Event()
         self.refused = asyncio.Event()
         """Set when the syncer no longer has the entries that this peer needs (`catchup.py`)."""
@@ -87,6 +103,10 @@ class FollowerHandler:
         """The updates being downloaded, by digest. Each event is set if another peer pushes the update first."""
         self._newest_theta: dict[FragmentId, tuple[Version, Tensor]] = {}
         self._replacing: dict[FragmentId, asyncio.Task[FragmentReplaced]] = {}
+        self._num_replacements: Counter[FragmentId] = Counter()
+        """For each fragment, the `FetchFragment` effects that are not answered yet."""
+        self._missing: dict[Digest, Commit] = {}
+        """On a peer that may skip updates, the commits whose updates it still wants, by entry digest."""
 
     def interpreters(self) -> Mapping[type, Interpreter]:
         driver = self._driver
@@ -94,9 +114,28 @@ class FollowerHandler:
             FetchEntries: self._fetch_entries,
             KeepEntry: self._keep,
             ApplyUpdate: lambda effect: driver.start(self._apply(effect), name="apply update"),
-            FetchFragment: lambda effect: driver.start(self._fetch_fragment(effect), name="fetch fragment"),
+            FetchFragment: self._start_replacement,
             Prune: self._prune,
         }
+
+    # ---- how far behind this peer is
+
+    @property
+    def num_updates_behind(self) -> int:
+        """The number of known commits that the outer state lacks."""
+        heads, outer = self._driver.core.ledger.heads, self._ctx.outer
+        durable = sum(max(0, head.version - outer.version(FragmentId(p))) for p, head in enumerate(heads))
+        return max(durable, len(self._missing))
+
+    @property
+    def bytes_behind(self) -> int:
+        """The size of the fragments and updates that this peer is waiting for."""
+        replaced = +self._num_replacements
+        updates = (commit.update.size for commit in self._missing.values() if commit.fragment not in replaced)
+        return sum(updates) + sum(map(self._fragment_bytes, replaced))
+
+    def _fragment_bytes(self, fragment: FragmentId) -> int:
+        return 4 * self._ctx.outer.layout.num_elements[fragment]
 
     # ---- entries
 
@@ -130,8 +169,8 @@ class FollowerHandler:
         wanted = self._wanted_from
         self._wanted_from = effect.from_seq if wanted is None else min(wanted, effect.from_seq)
         self._requested.set()
-        if not self._is_fetching:
-            self._is_fetching = True
+        if not self.is_fetching_entries:
+            self.is_fetching_entries = True
             self._driver.start(self._fetch_wanted_entries(), name="fetch entries")
 
     async def _fetch_wanted_entries(self) -> None:
@@ -149,7 +188,7 @@ class FollowerHandler:
                 self._wanted_from = from_seq if requested is None else min(requested, from_seq)
                 if requested is None:
                     await self._pause(backoff)
-        self._is_fetching = False
+        self.is_fetching_entries = False
 
     async def _pause(self, backoff: Backoff) -> None:
         """Wait after a failed fetch. A new request ends the wait, because the syncer may have changed."""
@@ -159,6 +198,8 @@ class FollowerHandler:
                 await self._requested.wait()
 
     async def _fetch_entries_once(self, from_seq: int) -> None:
+        if self._skip_ahead is not None and await self._skip_ahead():
+            return  # the state machine has asked for the entries after the base
         while True:
             batch = await self._sources.entries(from_seq, ENTRIES_PER_FETCH)
             for signed in batch:
@@ -170,10 +211,46 @@ class FollowerHandler:
     # ---- storage
 
     def _keep(self, effect: KeepEntry) -> None:
-        self._ctx.chain.take(effect.digest)
-        self._driver.start(self._store(effect), name="keep entry")
+        ctx = self._ctx
+        ctx.chain.take(effect.digest)
+        may_skip = ctx.may_skip_updates and effect.update is not None and not ctx.store.has(effect.update)
+        commit = ctx.chain.entry(effect.digest) if may_skip else None
+        self._driver.start(self._store(effect, is_skippable=commit is not None), name="keep entry")
+        if isinstance(commit, Commit):
+            self._missing[effect.digest] = commit
 
-    async def _store(self, effect: KeepEntry) -> None:
+    async def skip_outweighed_updates(self) -> None:
+        """Have the state machine download each fragment that becomes smaller than its missing durable updates."""
+        ledger = self._driver.core.ledger
+        checked_seq = None
+
+        def is_due() -> bool:
+            return ledger.seq != checked_seq and len(self._missing) >= SKIPPED_VERSIONS_MIN
+
+        while True:
+            await self._driver.wait_until(is_due)
+            checked_seq = ledger.seq
+            sizes: dict[FragmentId, dict[Digest, int]] = defaultdict(dict)
+            for digest, commit in self._missing.items():
+                if commit.header.seq <= ledger.seq and not self._num_replacements[commit.fragment]:
+                    sizes[commit.fragment][digest] = commit.update.size
+            for fragment, missing in sizes.items():
+                is_outweighed = sum(missing.values()) > self._fragment_bytes(fragment)
+                if is_outweighed and len(missing) >= SKIPPED_VERSIONS_MIN and not self._is_elector():
+                    oldest = next(iter(missing))
+                    del self._missing[oldest]
+                    self._driver.feed(UpdateLost(oldest, "", is_skipped=True))
+
+    def _is_elector(self) -> bool:
+        core = self._driver.core
+        return any(elector.peer == core.peer for elector in core.election.roster)
+
+    async def _store(self, effect: KeepEntry, *, is_skippable: bool) -> None:
+        outcome = await self._write_with_update(effect, is_skippable)
+        self._missing.pop(effect.digest, None)
+        self._driver.feed(outcome)
+
+    async def _write_with_update(self, effect: KeepEntry, is_skippable: bool) -> EntryStored | UpdateLost:
         """Write an entry and download its update. If the disk is full, wait for space."""
         await self._write(effect.digest)
         if effect.update is not None and not self._ctx.store.has(effect.update):
@@ -182,11 +259,40 @@ class FollowerHandler:
                     await asyncio.to_thread(self._ctx.store.get, truncated)
             entry = self._ctx.chain.entry(effect.digest)
             try:
-                await self._fetch_update(effect.update, entry.fragment if isinstance(entry, Commit) else None)
+                if not is_skippable:
+                    await self._fetch_update(effect.update, entry.fragment if isinstance(entry, Commit) else None)
+                elif not await self._fetch_unless_skipped(effect.digest):
+                    return UpdateLost(effect.digest, "", is_skipped=True)
             except TransferRefused as exc:
-                self._driver.feed(UpdateLost(effect.digest, str(exc)))
-                return
-        self._driver.feed(EntryStored(effect.digest))
+                return UpdateLost(effect.digest, str(exc))
+        return EntryStored(effect.digest)
+
+    async def _fetch_unless_skipped(self, digest: Digest) -> bool:
+        """Download a missing update, and return False if it is no longer wanted. Raises TransferRefused.
+
+        The download rests while its fragment is being replaced, because the snapshot probably contains the update.
+        """
+        commit = self._missing.get(digest)
+        if commit is None:
+            return False
+
+        def is_due() -> bool:
+            is_resting = self._num_replacements[commit.fragment] > 0 and not self._is_elector()
+            return digest in self._missing and not is_resting
+
+        while True:
+            await self._driver.wait_until(lambda: is_due() or digest not in self._missing)
+            if digest not in self._missing:
+                return False
+            fetching = asyncio.ensure_future(self._fetch_update(commit.update, commit.fragment))
+            interrupted = asyncio.ensure_future(self._driver.wait_until(lambda: not is_due()))
+            try:
+                await asyncio.wait({fetching, interrupted}, return_when=asyncio.FIRST_COMPLETED)
+                if fetching.done():
+                    fetching.result()
+                    return True
+            finally:
+                await cancel_all([fetching, interrupted])
 
     async def _write(self, digest: Digest) -> None:
         """Write an entry. On an elector it is synced before it counts as stored."""
@@ -254,7 +360,16 @@ class FollowerHandler:
         self.keep_theta(effect.fragment, effect.version, theta)
         self._driver.feed(Applied(effect.fragment, effect.version, effect.state_digest))
 
-    async def _fetch_fragment(self, effect: FetchFragment) -> None:
+    def _start_replacement(self, effect: FetchFragment) -> None:
+        self._num_replacements[effect.fragment] += 1
+        self._driver.start(self._replace(effect), name="fetch fragment")
+
+    async def _replace(self, effect: FetchFragment) -> None:
+        event = await self._fetch_fragment(effect)
+        self._num_replacements[effect.fragment] -= 1
+        self._driver.feed(event)
+
+    async def _fetch_fragment(self, effect: FetchFragment) -> FragmentReplaced:
         """Restore a fragment. Cancel any earlier request for it, which is for a version that a reform abandoned."""
         if (earlier := self._replacing.get(effect.fragment)) is not None:
             earlier.cancel()
@@ -265,12 +380,15 @@ class FollowerHandler:
         finally:
             task.cancel()
         if task.cancelled():  # the state machine counts the answers, and ignores this one
-            self._driver.feed(FragmentReplaced(effect.fragment, effect.version, Digest("")))
-            return
+            return FragmentReplaced(effect.fragment, effect.version, Digest(""))
         event = task.result()
         theta = await self._ctx.worker.call(self._ctx.outer.theta, effect.fragment)
         self.keep_theta(effect.fragment, event.version, theta)
-        self._driver.feed(event)
+        for digest, commit in list(self._missing.items()):
+            is_contained = commit.fragment == event.fragment and commit.version <= event.version
+            if is_contained and not self._is_elector():
+                del self._missing[digest]
+        return event
 
     # ---- pruning
 

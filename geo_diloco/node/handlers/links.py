@@ -93,10 +93,12 @@ class Links:
         heard: Callable[[PeerId, Message], None],
         log: EventLog,
         take_policy: Callable[[str], object] = lambda signed: None,
+        ignores: Callable[[Envelope], bool] = lambda envelope: False,
     ) -> None:
         """Create an empty set of links.
 
         `url_of` returns a peer's URL, if it has one. `heard` receives each message from a standby, after the core.
+        A message that the node `ignores` is treated as lost.
         """
         self._driver = driver
         self._sealer = sealer
@@ -104,6 +106,7 @@ class Links:
         self._url_of = url_of
         self._take_entry = take_entry
         self._take_policy = take_policy
+        self._ignores = ignores
         self._on_standby_message = heard
         self._log = log
         self._links: dict[PeerId, list[ControlLink]] = {}
@@ -236,6 +239,8 @@ class Links:
 
     def _deliver(self, link: ControlLink, envelope: Envelope) -> None:
         message = self._take_names(link, envelope.message)
+        if self._ignores(envelope):
+            return
         self._driver.feed(
             Received(
                 envelope.sender,

@@ -131,7 +131,9 @@ class Node(ABC):
         self.relays = known_relays(transfers.session)
         self.relays.contacts = lambda: self._relayed_contacts(book)
         self.sources = sources = _source_pool(ctx, transfers, self.locator)
-        self.follower = FollowerHandler(ctx, driver, sources, ResyncHandler(ctx, driver, sources))
+        self._catch_up = CatchUpHandler(ctx, driver, transfers, sources)
+        resync = ResyncHandler(ctx, driver, sources)
+        self.follower = FollowerHandler(ctx, driver, sources, resync, self._catch_up.skip_if_smaller)
         self.links = Links(
             driver,
             Sealer(ctx.identity, run=ctx.run, boot=boot.boot),
@@ -139,6 +141,7 @@ class Node(ABC):
             url_of=sources.url_of,
             take_entry=self.follower.take_entry,
             take_policy=ctx.policy.offer,
+            ignores=self._catch_up.is_premature,
             heard=self._on_standby_message,
             log=ctx.log,
         )
@@ -242,8 +245,9 @@ class Node(ABC):
         if self.ctx.manifest.script is not None:
             self._spawn(self.description.run(), name="description")
         self._spawn(self.compactor.run(), name="compaction")
-        catch_up = CatchUpHandler(self.ctx, self.driver, self.transfers, self.sources.urls)
-        self._spawn(catch_up.run(self.follower.refused, lambda: self.reconnector.connection != 0), name="catch up")
+        catch_up = self._catch_up.run(self.follower.refused, lambda: self.reconnector.connection != 0)
+        self._spawn(catch_up, name="catch up")
+        self._spawn(self.follower.skip_outweighed_updates(), name="skip updates")
         if not self.ctx.trains:
             self._spawn(self.keeper.run(), name="snapshots")
 

@@ -28,6 +28,7 @@ from geo_diloco.node.handlers.reconnect import Place
 from geo_diloco.node.machine.hardware import describe_machine
 from geo_diloco.node.machine.memory import available_memory
 from geo_diloco.node.roles.base import LEAVE_S, UPDATES_BYTES_KEPT, Node
+from geo_diloco.node.services.backlog import BacklogGate
 from geo_diloco.node.services.locator import directory_status
 from geo_diloco.node.startup.abandoned import set_aside_if_abandoned
 from geo_diloco.node.startup.join import (
@@ -40,7 +41,7 @@ from geo_diloco.node.startup.join import (
 from geo_diloco.numerics.fragments import Layout, bytes_from_vector
 from geo_diloco.protocol.chain.series import loss_curve
 from geo_diloco.protocol.effects import PersistAccounts, ReadyToLeave, TokensMerged
-from geo_diloco.protocol.events import Resumed, SnapshotLoaded, StartRequested, StopRequested
+from geo_diloco.protocol.events import ChainBase, Resumed, SnapshotLoaded, StartRequested, StopRequested
 from geo_diloco.protocol.messages import Snapshot, completed_rollback
 from geo_diloco.protocol.metrics import signed
 from geo_diloco.protocol.status import PeerStatus
@@ -168,6 +169,7 @@ class OutboundNode(Node):
         self.control = control
         self._last_save: int | None = None
         self.learner: LearnerHandler | None = None
+        self._backlog = BacklogGate(self.driver, self.follower, control, ctx.log, self._can_catch_up)
         own: dict[type, Interpreter] = {}
         if ctx.trains:
             self.learner = LearnerHandler(
@@ -176,6 +178,7 @@ class OutboundNode(Node):
             control.on_leave(self.learner.mailbox.finish)
             self.finished = self.learner.finished
             self.learner.on_report = self._update_work
+            self._catch_up.on_loaded = lambda base: self.driver.start(self._take_credit(base), name="credit")
             own = {**self.learner.interpreters(), TokensMerged: self._count_merged}
         self._interpret(own)
 
@@ -195,6 +198,18 @@ class OutboundNode(Node):
         if self.learner is not None and self.core.rules.keeps_quality:
             self._spawn(self._rest_when_planned(), name="rest")
 
+    async def wait_until_ready(self) -> None:
+        """Wait until the learner may take its first step, or will take none."""
+        assert self.learner is not None
+        await self.learner.started.wait()
+        if not self.ctx.manifest.sync.lockstep:
+            await self._backlog.wait_until_current()
+            self._spawn(self._backlog.run(), name="backlog")
+
+    def _can_catch_up(self) -> bool:
+        assert self.learner is not None
+        return self.reconnector.connection != 0 and not self.learner.mailbox.is_over
+
     async def _rest_when_planned(self) -> None:
         def should_rest() -> bool:
             plan = self.core.ledger.plan
@@ -207,7 +222,10 @@ class OutboundNode(Node):
             self.control.resume(REST_REASON)
 
     async def _start_without_syncer(self, learner: LearnerHandler) -> None:
-        await asyncio.sleep(WELCOME_WAIT_S)
+        may_be_admitted = True
+        while may_be_admitted:  # a peer that has missed an election is admitted only once it has the entries
+            await asyncio.sleep(WELCOME_WAIT_S)
+            may_be_admitted = self.follower.is_fetching_entries and self._can_catch_up()
         if not learner.started.is_set():
             self.driver.feed(StartRequested())
 
@@ -216,12 +234,31 @@ class OutboundNode(Node):
         self.learner.tokens_merged[effect.fragment] += effect.tokens
         self.progress.merged(effect)
 
+    async def _take_credit(self, base: ChainBase) -> None:
+        """Count the work that was merged after the checkpoint, of which a chain base tells only the total."""
+        assert self.learner is not None
+        credited = sum(each.tokens for each in base.contributors if each.peer == self.core.peer)
+
+        def is_adopted() -> bool:
+            pairs = zip(self.core.tokens(), base.position.heads, strict=True)
+            return all(own.version >= head.version for own, head in pairs)
+
+        await self.driver.wait_until(is_adopted)
+        uncounted = max(0, credited - self._tokens_merged(self.learner))
+        self.learner.tokens_merged.update(dict.fromkeys(range(self.ctx.layout.num_fragments), uncounted))
+        self._update_work()
+
+    def _tokens_merged(self, learner: LearnerHandler) -> int:
+        """Fragments are weighted by size, as in the run's token count."""
+        sizes = self.ctx.layout.num_elements
+        return sum(sizes[p] * n for p, n in learner.tokens_merged.items()) // sum(sizes)
+
     def _update_work(self) -> None:
-        """Update the learner's work totals. Fragments are weighted by size, as in the run's token count."""
+        """Update the learner's work totals."""
         if self.learner is None:
             return
-        sizes, (steps, tokens) = self.ctx.layout.num_elements, self.learner.trained
-        merged = sum(sizes[p] * n for p, n in self.learner.tokens_merged.items()) // sum(sizes)
+        steps, tokens = self.learner.trained
+        merged = self._tokens_merged(self.learner)
         share = merged / max(1, merged, self.core.ledger.tokens_total())
         # After a crash, the run may hold work that the checkpoint does not count.
         self.control.work = WorkDone(steps=steps, tokens_trained=max(tokens, merged), tokens_merged=merged, share=share)

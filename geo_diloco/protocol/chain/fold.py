@@ -178,13 +178,15 @@ class Fold:
             pipeline.fetched.add(commit.version)
         return self._apply_next(pipeline)
 
-    def lost(self, commit: Commit, reason: Text) -> list[Effect]:
-        """Download the whole fragment, because no peer has the commit's update any more."""
+    def lost(self, commit: Commit, reason: Text | None) -> list[Effect]:
+        """Download the whole fragment in place of the commit's update. A `reason` says why no peer supplies that."""
         pipeline = self._pipelines[commit.fragment]
         if not any(each.version == commit.version and each.update == commit.update for each in pipeline.commits):
             return []
         if pipeline.replacing:
             return []
+        if reason is None:
+            return self._replace(pipeline)
         reason = Why.UPDATE_UNAVAILABLE(commit.version, commit.fragment, reason)
         return [Note("chain", reason), *self._replace(pipeline)]
 

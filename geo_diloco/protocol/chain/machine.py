@@ -256,7 +256,7 @@ class Chain:
             return []
         if event.digest in self._tail:
             return [self._request_storage(event.digest)] if commit.header.seq > self._durable_seq else []
-        return [*self.fold.lost(commit, event.reason)]
+        return [*self.fold.lost(commit, None if event.is_skipped else event.reason)]
 
     def snapshot_kept(self, event: SnapshotKept, now: MonoMs) -> Outcome:
         """Record a new snapshot on disk, and prune the updates and entries that are no longer needed."""

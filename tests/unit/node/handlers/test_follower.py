@@ -51,13 +51,14 @@ class Core(RecordingCore):
     """Keeps every arriving entry while `wants` is set. The test sets its ledger and chain."""
 
     role = "follower"
+    peer = ME.peer_id
 
     def __init__(self) -> None:
         super().__init__()
         self.wants = True
         self.chain: list[Digest] = []
         self.ledger = SimpleNamespace(seq=-1, heads=[SimpleNamespace(version=0, state_digest="", momentum_digest="")])
-        self.election = SimpleNamespace(knows=lambda digest: digest in self.chain, digest_at=self._at)
+        self.election = SimpleNamespace(knows=lambda digest: digest in self.chain, digest_at=self._at, roster=())
 
     def _at(self, seq: int) -> Digest | None:
         return self.chain[seq] if 0 <= seq < len(self.chain) else None
@@ -73,7 +74,7 @@ class Core(RecordingCore):
 class Peer:
     """A follower on a folder; its donor is this object."""
 
-    def __init__(self, root: Path, *, keeps_snapshots: bool = True) -> None:
+    def __init__(self, root: Path, *, keeps_snapshots: bool = True, may_skip_updates: bool = False) -> None:
         self.core = Core()
         self.driver = Driver(self.core, log=EventLog())  # type: ignore[arg-type]
         self.worker = Worker("fold")
@@ -97,6 +98,7 @@ class Peer:
             snapshots=self.shelf,
             log=EventLog(),
             may_elect=True,
+            may_skip_updates=may_skip_updates,
         )
         self.resync = ResyncHandler(ctx, self.driver, self)
         self.follower = FollowerHandler(ctx, self.driver, self, self.resync)
@@ -208,6 +210,21 @@ def test_an_entry_counts_as_stored_once_it_and_its_update_are_on_disk(tmp_path: 
         assert len(it.core.events_of(EntryArrived)) == 1, "what is known is not told again"
 
     with_peer(tmp_path, talk)
+
+
+@pytest.mark.parametrize("is_elector", [False, True])
+def test_only_an_elector_insists_on_updates_that_outweigh_their_fragment(tmp_path: Path, is_elector: bool) -> None:
+    async def talk(it: Peer) -> None:
+        it.core.election.roster = [SimpleNamespace(peer=ME.peer_id)] if is_elector else []
+        skipping = asyncio.ensure_future(it.follower.skip_outweighed_updates())
+        commits = it.commits(8, held=False)
+        assert sum(each.update.size for each in commits) > 4 * N
+        it.know(commits)
+        await asyncio.sleep(0)
+        assert it.core.events_of(UpdateLost) == ([] if is_elector else [UpdateLost(it.core.chain[0], "", True)])
+        assert skipping.cancel()
+
+    with_peer(tmp_path, talk, may_skip_updates=True)
 
 
 def test_an_update_is_lost_if_the_syncer_lacks_it_but_not_if_the_syncer_is_unreachable(
