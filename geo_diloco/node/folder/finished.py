@@ -6,6 +6,7 @@ import json
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import asdict
+from pathlib import Path
 
 from geo_diloco.common.observability import EventLog
 from geo_diloco.common.wording import text_of
@@ -29,6 +30,7 @@ from geo_diloco.runtime.storage.disk import atomic_write
 from geo_diloco.runtime.wire.status import (
     LossRow,
     RunStatus,
+    SetbacksInfo,
     TimedRoundInfo,
     epoch_of,
     rule_infos,
@@ -38,7 +40,8 @@ from geo_diloco.runtime.wire.status import (
 )
 
 LATE_FILE = "heldout.json"
-_MEASURED = ("heldout_sources", "metrics", "prompts", "answers", "training", "sites", "changes", "names", "setbacks")
+SETBACKS_FILE = "setbacks.json"
+_MEASURED = ("heldout_sources", "metrics", "prompts", "answers", "training", "sites", "changes", "names")
 """The status fields that are not in the chain, and so come from the peer's last saved status."""
 
 
@@ -142,6 +145,7 @@ def _folder_status(run: RunId, folder: RunDir) -> RunStatus | None:
         schedule=schedule_info(rules_at(manifest.rules(), whole.amended, whole.plan)) if whole else last.schedule,
         rules=rule_infos(rules_at(manifest.rules(), whole.amended, whole.plan), whole.amended) if whole else last.rules,
         **{name: getattr(last, name) for name in _MEASURED},
+        setbacks=saved_setbacks(folder),
         samples=read_samples(folder) or last.samples,
         is_language_model=manifest.model.factory is None,
         has_adapter=manifest.model.lora is not None,
@@ -194,10 +198,29 @@ def partial_ledger(entries: Sequence[Entry]) -> Ledger:
 
 def last_status(folder: RunDir) -> RunStatus:
     """Read the status that the peer wrote when it left. It has what the chain lacks: times and host names."""
+    return _read_status(folder.summary)
+
+
+def _read_status(path: Path) -> RunStatus:
     with suppress(OSError, ValueError, RecursionError):
-        if isinstance(summary := json.loads(folder.summary.read_bytes()), dict):
+        if isinstance(summary := json.loads(path.read_bytes()), dict):
             return RunStatus.parse(summary)
     return RunStatus()
+
+
+def saved_setbacks(folder: RunDir) -> SetbacksInfo | None:
+    """Read the setbacks that the peer saved last: when it left, or when the run ended."""
+    saved = last_status(folder), _read_status(folder.root / SETBACKS_FILE)
+    return max(saved, key=lambda each: each.seq).setbacks
+
+
+def save_setbacks(folder: RunDir, seq: int, setbacks: SetbacksInfo, log: EventLog) -> None:
+    """The syncer stays for a while after the run's end, and an export from its folder may not wait until it leaves."""
+    status = RunStatus(seq=seq, setbacks=setbacks)
+    try:
+        atomic_write(folder.root / SETBACKS_FILE, json.dumps(status.to_json()).encode(), syncs=False)
+    except OSError as exc:
+        log.note("setbacks", f"the run's setbacks are not saved: {exc}", level="warning", cause=exc)
 
 
 def late_losses(folder: RunDir) -> list[tuple[Seq, float]]:

@@ -17,7 +17,7 @@ from geo_diloco.config.quantities import tokens_text
 from geo_diloco.manifest import RunRules
 from geo_diloco.monitoring.outlook import setback_lines, share_done, share_text
 from geo_diloco.monitoring.problems import silence_text, silent_sites
-from geo_diloco.node.folder.finished import last_status
+from geo_diloco.node.folder.finished import save_setbacks, saved_setbacks
 from geo_diloco.node.folder.rundir import RunDir, export_command
 from geo_diloco.node.services.setbacks import SetbackMeter
 from geo_diloco.protocol.effects import TokensMerged
@@ -75,7 +75,7 @@ class ProgressLogger:
         """The sync interval and the codecs at the last poll as syncer."""
         self.relay_problem = relay_problem
         """Returns why this peer is not registered at its relay, if it has one."""
-        self.setbacks = SetbackMeter(last_status(RunDir(folder)).setbacks)
+        self.setbacks = SetbackMeter(saved_setbacks(RunDir(folder)))
         self.num_rounds = 0
         """The rounds that merged this learner's work since this process started."""
 
@@ -96,6 +96,9 @@ class ProgressLogger:
                     await self._driver.wait_until(lambda: self._driver.core.ledger.finished is not None)
             ledger = self._driver.core.ledger
             self._observe_outages()
+        core = self._driver.core
+        if core.serves and (setbacks := self.setbacks.info(core.status(self._driver.now()))):
+            save_setbacks(RunDir(self._folder), ledger.seq, setbacks, self._log)
         for line in self.end_lines():
             self._log.note("finished", line)
 

@@ -14,10 +14,12 @@ import pytest
 
 from geo_diloco.common.observability import EventLog
 from geo_diloco.manifest import CodecSpec, FragmentId, PeerId, RunRules, SyncSpec, Version
+from geo_diloco.node.folder.finished import saved_setbacks
+from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.node.services.progress import EVERY_S, FIRST_S, NAMED_MAX, ProgressLogger
 from geo_diloco.protocol.effects import TokensMerged
 from geo_diloco.protocol.reasons import Why
-from geo_diloco.protocol.status import LearnerStatus, Waiting
+from geo_diloco.protocol.status import LearnerStatus, MissingWork, Waiting
 
 ANN, BEN, SYNCER = (PeerId(letter * 64) for letter in "abc")
 MERGED = TokensMerged(FragmentId(0), Version(1), 100)
@@ -46,7 +48,7 @@ class Peer:
     def __init__(self, folder: Path, *, may_serve: bool = True) -> None:
         self.ms = 1_000_000
         self.serves, self.peer = False, ANN
-        self.ledger = SimpleNamespace(finished=None, heads=[])
+        self.ledger = SimpleNamespace(finished=None, heads=[], seq=9)
         self.election = SimpleNamespace(opened=SimpleNamespace(syncer=SYNCER), record=SimpleNamespace(term=2))
         self.is_connected = True
         self.fields: dict[str, Any] = {
@@ -235,6 +237,15 @@ def test_the_final_line_has_the_totals_and_the_export_command(tmp_path: Path, ma
     logged = peer.logged()
     assert "finished: the run is finished (3 minutes are over): 0 commits, 4,096 tokens merged" in logged
     assert (f"geo-diloco export {tmp_path} --to my-model" if may_serve else "of the founder") in logged[-1]
+
+
+def test_the_syncer_saves_the_setbacks_as_soon_as_the_run_is_finished(tmp_path):
+    peer = Peer(tmp_path)
+    peer.serves = True
+    peer.fields["missing_work"] = MissingWork(0.073, 1)
+    peer.ledger.finished = peer.fields["finished"] = "3 minutes are over"
+    asyncio.run(peer.logger.run())
+    assert saved_setbacks(RunDir(tmp_path)).missing_share == 0.073
 
 
 @pytest.mark.parametrize(("rollback", "is_shown"), [(7, True), (8, False)])

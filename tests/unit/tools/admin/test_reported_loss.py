@@ -7,14 +7,15 @@ from unittest.mock import Mock
 import pytest
 
 from geo_diloco.cli.group_run import result_lines
+from geo_diloco.common.observability import EventLog
 from geo_diloco.monitoring.outlook import loss_trend
 from geo_diloco.node import export, list_snapshots, rollback
-from geo_diloco.node.folder.finished import ended_status
+from geo_diloco.node.folder.finished import ended_status, last_status, save_setbacks
 from geo_diloco.node.folder.rundir import RunDir, read_manifest
 from geo_diloco.node.handlers.rollback import RollbackHandler
 from geo_diloco.protocol.amendments import Changes
 from geo_diloco.runtime.storage.chain import read_entries
-from geo_diloco.runtime.wire.status import RunStatus
+from geo_diloco.runtime.wire.status import RunStatus, SetbacksInfo
 from geo_diloco.tools.admin.stopped import stopped_status
 from tests.support.stored_runs import FIXTURES, copy_run
 
@@ -92,6 +93,15 @@ def test_missing_work_is_named_by_the_export_its_card_and_a_fine_tunes_last_line
     assert sentence in facts(folder.root)["card"]
     assert sentence in capsys.readouterr().err
     assert sentence in " ".join(result_lines(ended_status(read_manifest(folder).run_id(), [folder])))
+
+
+@pytest.mark.parametrize("has_left_since", [False, True])
+def test_the_card_names_an_outage_although_the_founder_has_not_left_yet(root, has_left_since):
+    folder = RunDir(root / "founder")
+    save_setbacks(folder, last_status(folder).seq, SetbacksInfo(outage_s=81.0), EventLog(None))
+    if not has_left_since:
+        folder.summary.unlink()
+    assert ("out of touch for 81 s" in facts(folder.root)["card"]) != has_left_since
 
 
 def test_the_initial_weights_are_not_called_trained(root, capsys):
