@@ -164,6 +164,7 @@ class OutboundNode(Node):
     def __init__(self, ctx: NodeContext, join: JoinContext, control: TrainingControl, device: str | None) -> None:
         pace_ms = ctx.config.pace_ms if ctx.trains else 0
         hello = describe_machine(name=ctx.config.name, device=device, pace_ms=pace_ms, limits=limits_text(ctx.config))
+        hello = replace(hello, is_volunteer=ctx.config.volunteer)
         super().__init__(ctx, hello, join.transfers, join.book, join.directory)
         self.join = join
         self.control = control
