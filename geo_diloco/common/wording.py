@@ -270,8 +270,12 @@ _TEMPLATES: dict[Code[*tuple[Any, ...]], str] = {
     # A learner's links and contributions
     Why.DOWNLINK_WASTES_WORK: (
         "this learner's work is not being merged: it downloads {rate_mbit:.2g} Mbit/s, and the run's updates need "
-        "{needed_mbit:.2g} Mbit/s. Stop it to save power, unless you can give it a faster link or a higher --max-down, "
-        "or the run's owner raises interval_steps"
+        "{needed_mbit:.2g} Mbit/s. Stop it to save power, unless you can give it a faster link, or the run's owner "
+        "raises interval_steps"
+    ),
+    Why.DOWNLOAD_LIMIT_WASTES_WORK: (
+        "this learner's work is not being merged: --max-down allows it {rate_mbit:.2g} Mbit/s, and the run's updates "
+        "alone need {needed_mbit:.2g} Mbit/s. Join again with a --max-down well above that, or without one"
     ),
     Why.UPDATES_LATE_FOR_MOST: (
         "updates arrive at {rate_mbit:.2g} Mbit/s and need {needed_mbit:.2g} Mbit/s. Most learners are behind, so the "
@@ -289,6 +293,10 @@ _TEMPLATES: dict[Code[*tuple[Any, ...]], str] = {
     Why.DOWNLINK_SLOW_FOR_CODEC: (
         "behind: it downloads {rate_mbit:.2g} Mbit/s, updates need {needed_mbit:.2g} Mbit/s; a larger interval (H) or"
         " more compression (codec.down) would let it keep up"
+    ),
+    Why.DOWNLOAD_LIMIT_LOW: (
+        "behind: its --max-down allows {rate_mbit:.2g} Mbit/s, updates need {needed_mbit:.2g} Mbit/s; a higher limit "
+        "or a larger interval (H) would let it keep up"
     ),
     Why.CODEC_UNMEASURED: "{codec}: the uplink is not measured yet",
     Why.CODEC_BEST: (

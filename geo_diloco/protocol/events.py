@@ -65,6 +65,10 @@ class EntryStored:
     """An entry and its update are verified and on disk. A peer that may be an elector has also fsynced them."""
 
     digest: Digest
+    link_bytes_per_s: int = field(default=0, metadata=OPTIONAL, repr=False)
+    """The rate at which this peer's link has lately delivered all of its downloads, or 0 if that is not measured."""
+    is_at_limit: bool = field(default=False, metadata=OPTIONAL, repr=False)
+    """Whether that rate is the peer's own download limit."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -332,7 +332,7 @@ class PeerMachine:
                 return self._entry_arrived(event, now)
             case EntryStored():
                 if self._learner is not None:
-                    self._learner.downlink.received(event.digest, now)
+                    self._learner.downlink.stored(event, now)
                 return chain.stored(event, now)
             case UpdateLost():
                 if self._learner is not None:

@@ -258,11 +258,13 @@ class Why:
 
     # A learner's links and contributions
     DOWNLINK_WASTES_WORK = Code[float, float]("rate_mbit", "needed_mbit")
+    DOWNLOAD_LIMIT_WASTES_WORK = Code[float, float]("rate_mbit", "needed_mbit")
     LEARNER_BEHIND = Code[int]("rounds")
     LEARNER_DISTANT = Code[int]("round_trip_ms")
     UPDATES_LATE_FOR_MOST = Code[float, float]("rate_mbit", "needed_mbit")
     DOWNLINK_SLOW = Code[float, float]("rate_mbit", "needed_mbit")
     DOWNLINK_SLOW_FOR_CODEC = Code[float, float]("rate_mbit", "needed_mbit")
+    DOWNLOAD_LIMIT_LOW = Code[float, float]("rate_mbit", "needed_mbit")
     CODEC_UNMEASURED = Code[str]("codec")
     CODEC_BEST = Code[str, float, float, float]("codec", "upload_s", "interval_s", "rate_mbit")
     CODEC_LOSSIER = Code[str, str, float, float, float]("codec", "better", "upload_s", "interval_s", "rate_mbit")

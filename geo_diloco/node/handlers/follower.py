@@ -72,6 +72,9 @@ class Donor(Protocol):
     async def blob(self, blob: BlobRef, fragment: FragmentId | None = None) -> None:
         """Download a blob into the store. Raises TransferRefused if the peer has the chain but not the blob."""
 
+    def download_rate(self) -> tuple[int, bool]:
+        """Return the fields of `EntryStored` that describe the link."""
+
 
 class FragmentSource(Protocol):
     """Brings a fragment to a version when the next update cannot be applied (`resync.py`)."""
@@ -265,7 +268,7 @@ class FollowerHandler:
                     return UpdateLost(effect.digest, "", is_skipped=True)
             except TransferRefused as exc:
                 return UpdateLost(effect.digest, str(exc))
-        return EntryStored(effect.digest)
+        return EntryStored(effect.digest, *self._sources.download_rate())
 
     async def _fetch_unless_skipped(self, digest: Digest) -> bool:
         """Download a missing update, and return False if it is no longer wanted. Raises TransferRefused.

@@ -3,6 +3,9 @@
 Such a learner falls further behind with every commit. It keeps training, but rounds ask for versions that it has not
 reached, so it contributes nothing, and its step times do not show why. Rates are measured only while updates are
 continuously waiting, because only then does the link run at its full speed.
+
+Updates also wait for mirrors and for other downloads, so their own pace understates the link. A real peer therefore
+measures its link over all downloads, and that rate takes precedence. Simulated peers and older tapes do not have it.
 """
 
 from __future__ import annotations
@@ -12,6 +15,7 @@ from dataclasses import dataclass
 
 from geo_diloco.manifest import CodecSpec, Digest, FragmentId, MonoMs, Version
 from geo_diloco.protocol.chain.ledger import Ledger
+from geo_diloco.protocol.events import EntryStored
 from geo_diloco.protocol.messages import Commit, Entry
 from geo_diloco.protocol.reasons import Text, Why
 from geo_diloco.protocol.schedule import POOLED_DOWNLOADS
@@ -57,11 +61,18 @@ class Downlink:
         self._now = MonoMs(0)
         self._has_warned = False
         self._received_at = MonoMs(0)
-        self.latest_bytes_per_s = 0
+        self._updates_bytes_per_s = 0
         """The rate of the last downloads, each from when it was announced or the previous one ended; 0 if unknown.
 
         The updates of small fragments are left out.
         """
+        self._link_bytes_per_s = 0
+        self._is_at_limit = False
+
+    @property
+    def latest_bytes_per_s(self) -> int:
+        """The download rate to report to the syncer; 0 if unknown."""
+        return self._link_bytes_per_s or self._updates_bytes_per_s
 
     def announced(self, entry: Entry, digest: Digest, now: MonoMs) -> None:
         """Count a commit whose update must be downloaded. Other entries are ignored."""
@@ -75,6 +86,12 @@ class Downlink:
         if len(self._waiting) == 1:
             self._received_at = now
 
+    def stored(self, event: EntryStored, now: MonoMs) -> None:
+        if event.link_bytes_per_s:
+            self._link_bytes_per_s = event.link_bytes_per_s
+            self._is_at_limit = event.is_at_limit
+        self.received(event.digest, now)
+
     def received(self, digest: Digest, now: MonoMs, *, lost: bool = False) -> None:
         """Stop waiting for an update that has arrived or, with `lost`, is unavailable."""
         commit = self._waiting.pop(digest, None)
@@ -84,7 +101,7 @@ class Downlink:
             if not lost:
                 self._downloads.append((commit.update.size, max(1, now - self._received_at)))
                 sizes, times_ms = zip(*self._downloads, strict=True)
-                self.latest_bytes_per_s = max(1, 1000 * sum(sizes) // sum(times_ms))
+                self._updates_bytes_per_s = max(1, 1000 * sum(sizes) // sum(times_ms))
             self._received_at = now
         self.advance(now)
 
@@ -118,7 +135,11 @@ class Downlink:
             return None
         since = self._windows[-1]
         per_ms = 8e-3 / (self._now - since.at)
-        return (self._received_bytes - since.received) * per_ms, (self._announced_bytes - since.announced) * per_ms
+        received_mbit = (self._received_bytes - since.received) * per_ms
+        needed_mbit = (self._announced_bytes - since.announced) * per_ms
+        if self.are_most_behind and not self._is_at_limit:
+            return received_mbit, needed_mbit
+        return max(received_mbit, 8e-6 * self._link_bytes_per_s), needed_mbit
 
     def take_warning(self, num_fragments: int) -> tuple[float, float] | None:
         """Return the `rates` if the learner is over a sweep behind and losing ground, once until it has caught up."""
@@ -129,6 +150,12 @@ class Downlink:
             return None
         self._has_warned = True
         return rates
+
+    def warning(self, rates: tuple[float, float]) -> Text:
+        """Explain the result of `take_warning` to the learner's user."""
+        if self._is_at_limit:
+            return Why.DOWNLOAD_LIMIT_WASTES_WORK(*rates)
+        return (Why.UPDATES_LATE_FOR_MOST if self.are_most_behind else Why.DOWNLINK_WASTES_WORK)(*rates)
 
     @property
     def are_most_behind(self) -> bool:
@@ -142,6 +169,8 @@ class Downlink:
         rates = self.rates()
         if rates is None or rates[1] <= MARGIN * rates[0]:
             return ""
+        if self._is_at_limit:
+            return Why.DOWNLOAD_LIMIT_LOW(*rates)
         if self.are_most_behind:
             return Why.UPDATES_LATE_FOR_MOST(*rates)
         return (Why.DOWNLINK_SLOW if codec_down.name == "int4" else Why.DOWNLINK_SLOW_FOR_CODEC)(*rates)

@@ -715,8 +715,7 @@ class LearnerMachine:
         rates = self.downlink.take_warning(len(self.accounts))
         if rates is None or not self._rules.policies.excuses_lagging_learners:
             return []
-        why = Why.UPDATES_LATE_FOR_MOST if self.downlink.are_most_behind else Why.DOWNLINK_WASTES_WORK
-        return [Note("downlink", why(*rates), "warning")]
+        return [Note("downlink", self.downlink.warning(rates), "warning")]
 
     def site_evaluated(self, event: SiteEvaluated) -> list[Effect]:
         self._heldout = (event.loss if self._heldout is None else self._heldout[0], event.loss)

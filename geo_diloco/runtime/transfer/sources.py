@@ -45,6 +45,8 @@ HEAD_START_WINDOWS = 5
 """For how many measurement windows a large update waits for the one before it on a slow link."""
 ABANDON_S = 0.5
 """A download starts again once another peer is the presumed syncer, and it has received nothing for this long."""
+LIMIT_REACHED = 0.9
+"""At this fraction of the download limit, the limit and not the link counts as what sets the rate."""
 
 
 class SyncerChangedError(TransferError):
@@ -284,6 +286,11 @@ class SourcePool:
             sources = [Source(url) for url in self._transfers.routes.ordered(rest)[:MIRRORS_AT_ONCE]]
         refusal = failures.get(syncer)
         raise refusal if isinstance(refusal, TransferRefused) else SourcesExhaustedError(failures)
+
+    def download_rate(self) -> tuple[int, bool]:
+        """Return the link's rate in bytes per second, or 0 if it is unknown, and whether `--max-down` sets it."""
+        bytes_per_s = self._transfers.download_bytes_per_s
+        return bytes_per_s, 0 < LIMIT_REACHED * self._transfers.bandwidth.down.bytes_per_s <= bytes_per_s
 
     async def blob_from(self, url: str, blob: BlobRef) -> None:
         """Download a blob from a peer that has it. Raises TransferError."""

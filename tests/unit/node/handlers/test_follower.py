@@ -115,6 +115,9 @@ class Peer:
         assert self.answer is not None
         self.store.put(self.answer)
 
+    def download_rate(self) -> tuple[int, bool]:
+        return 40_000, True
+
     async def signed_snapshots(self) -> list[Signed]:
         return self.snapshots
 
@@ -204,7 +207,7 @@ def test_an_entry_counts_as_stored_once_it_and_its_update_are_on_disk(tmp_path: 
         assert it.follower.accepts(only.update.digest) == only.update
         it.store.put(codec.encode(torch.full((N,), 0.5), SPEC, layout_digest=LAYOUT.digest, fragment=0))
         it.follower.blob_arrived(only.update)  # an elector brought it, while the donor says nothing
-        assert await it.wait_for(EntryStored) == [EntryStored(signed.digest)]
+        assert await it.wait_for(EntryStored) == [EntryStored(signed.digest, 40_000, is_at_limit=True)]
         assert it.follower.accepts(only.update.digest) is None
         it.follower.take_entry(signed)
         assert len(it.core.events_of(EntryArrived)) == 1, "what is known is not told again"

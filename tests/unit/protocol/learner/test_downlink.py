@@ -9,6 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from geo_diloco.manifest import CodecSpec, MonoMs, Version
+from geo_diloco.protocol.events import EntryStored
 from geo_diloco.protocol.learner.downlink import WAITING_MAX, WINDOW_MS, Downlink
 from geo_diloco.protocol.messages import BlobRef, Commit
 from geo_diloco.protocol.reasons import Text, Why
@@ -23,11 +24,12 @@ about = partial(pytest.approx, abs=0.005)
 class Link:
     """A downlink on which an update is committed every second. Updates arrive in order, and each takes `takes_ms`."""
 
-    def __init__(self, *, takes_ms: int) -> None:
+    def __init__(self, *, takes_ms: int, measured: tuple[int, bool] = (0, False)) -> None:
         entry = ChainBuilder.opened().commit().entry
         assert isinstance(entry, Commit)
         self.commit = replace(entry, update=BlobRef(fake_digest("update"), SIZE))
         self.takes_ms = takes_ms
+        self.measured = measured
         self.downlink = Downlink(SimpleNamespace(num_elements=(800_000, 800_000, 3_000, 3_000)))
         self.num_announced = self.num_received = 0
         self.busy_ms = 0
@@ -40,7 +42,8 @@ class Link:
             self.announce(second * 1000)
             while self.num_received < self.num_announced and self.busy_ms + self.takes_ms <= (second + 1) * 1000:
                 self.busy_ms += self.takes_ms
-                self.downlink.received(fake_digest("entry", self.num_received), MonoMs(self.busy_ms))
+                stored = EntryStored(fake_digest("entry", self.num_received), *self.measured)
+                self.downlink.stored(stored, MonoMs(self.busy_ms))
                 self.num_received += 1
         return self.downlink.describe(INT4)
 
@@ -55,6 +58,26 @@ def test_a_slow_link_is_reported_with_both_rates() -> None:
     reason = link.run(2 * WINDOW_MS // 1000, begin=WINDOW_MS // 1000)
     assert reason == Why.DOWNLINK_SLOW(about(0.51), about(0.81))
     assert link.downlink.describe(BF16) == Why.DOWNLINK_SLOW_FOR_CODEC(about(0.51), about(0.81))
+
+
+def test_a_fast_link_is_not_blamed_for_updates_that_wait_for_something_else() -> None:
+    link = Link(takes_ms=10_000, measured=(2 * SIZE, True))
+    assert link.run(100) == ""
+    assert link.downlink.take_warning(4) is None
+    assert link.downlink.latest_bytes_per_s == 2 * SIZE
+
+
+@pytest.mark.parametrize(
+    ("is_at_limit", "status", "warning"),
+    [
+        (False, Why.DOWNLINK_SLOW, Why.DOWNLINK_WASTES_WORK),
+        (True, Why.DOWNLOAD_LIMIT_LOW, Why.DOWNLOAD_LIMIT_WASTES_WORK),
+    ],
+)
+def test_a_slow_link_or_limit_is_named_with_its_true_rate(is_at_limit, status, warning) -> None:
+    link = Link(takes_ms=10_000, measured=(SIZE // 2, is_at_limit))
+    assert link.run(100) == status(about(0.4), about(0.8))
+    assert link.downlink.warning(link.downlink.take_warning(4)) == warning(about(0.4), about(0.8))
 
 
 def test_the_update_of_a_small_fragment_does_not_set_the_rate():
