@@ -278,6 +278,12 @@ def outage_is_named(run, export):
     assert "The run had an outage" in (export.folder / "README.md").read_text()
 
 
+def no_setback_is_named(run, export):
+    assert "setbacks" not in export.facts
+    for text in (run.log(run.founder), (export.folder / "README.md").read_text()):
+        assert not re.search("outage|out of reach|did not deliver", text), text
+
+
 def _script_is_kept(run, status, export):
     """The export has the script's settings, and no higher loss than the learners measured at their end."""
     assert transformers.GenerationConfig.from_pretrained(export.folder).max_new_tokens == script.MAX_NEW_TOKENS

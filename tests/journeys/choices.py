@@ -193,6 +193,7 @@ UNPAIRED = [
     Machine("streaming", streams=True),
     Output("gguf", lambda run: run.root / run.syncer, to_gguf=True),
     Network("thinnest", join_flags=("--max-up", "64kbit"), step_ms=80),
+    Network("volunteers", join_flags=("--volunteer", "--max-up", "64kbit", "--max-down", "320kbit"), step_ms=500),
     Network("finetune", is_group=True, uses_finetune=True),
     Network("internet", is_group=True, uses_finetune=True),
     Fleet("2", 2, epochs=3),
@@ -201,6 +202,7 @@ UNPAIRED = [
     Midway("founder_asleep", events.suspend_founder, step_ms=80),
     Midway("site_crashed", events.crash_site),
     Midway("steered", events.steer),
+    Midway("come_and_go", events.come_and_go),
     Data("copied", "jsonl", task.write_text, is_chat=False, is_copied=True),
     Data("log", "csv", task.write_log, init_flags=task.LOG_FLAGS),
     Data("script", "jsonl", task.write_messages, is_script=True),
@@ -218,6 +220,7 @@ PINNED = [
     "learner_killed-llama_bf16-default-lora-messages-private-best-8",
     UNPACED,
     "steered-llama_bf16-default-scratch-text-relay-syncer_folder-8",
+    "come_and_go-llama_bf16-default-scratch-text-volunteers-syncer_folder-3",
     # Sites that keep their data. After the takeover, the first serves its copy to the member that has none.
     "takeover-llama_bf16-fsdp-scratch-copied-group-syncer_folder-3",
     "site_crashed-llama_bf16-fsdp-scratch-copied-group-syncer_folder-8",

@@ -3,6 +3,7 @@
 - A learner records its steps, and pauses once it has trained the tokens that the test allows.
 - The founder stays after the run's end until `MINUTE_IS_OVER` arrives, instead of for a minute.
 - A relay takes its peers to be on different networks, so they do not bypass it.
+- A volunteer keeps its priority, so that other tests do not starve it.
 - A tiny base can be streamed, although any machine has room for it.
 - A tiny model's small steps can count as efficient, as those of a real model are.
 - The machines of a group have different host names, so each may have a seat among the electors.
@@ -97,6 +98,12 @@ def _separate_sites():
     server._is_same_site = lambda *_: False
 
 
+def _keep_priority():
+    from geo_diloco.node.control import volunteer
+
+    volunteer.lower_priority = lambda: False
+
+
 def name_machine():
     socket.gethostname = lambda: Path(os.environ["XDG_STATE_HOME"]).name
 
@@ -141,6 +148,8 @@ def main():
         hide_hivemind()
     if sys.argv[1] in ("bootstrap", "relay"):
         _separate_sites()
+    if "--volunteer" in sys.argv:
+        _keep_priority()
     if STREAMS_VARIABLE in os.environ:
         _stream_base()
     if GPU_VARIABLE in os.environ and sys.argv[1] in ("finetune", "join", "chat"):

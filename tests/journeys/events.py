@@ -5,8 +5,11 @@ import os
 import signal
 import time
 
+from geo_diloco.monitoring.health import assess
+from geo_diloco.monitoring.problems import SILENCE_S
 from geo_diloco.node import list_snapshots
 from geo_diloco.node.services.setbacks import OUTAGE_MS
+from geo_diloco.runtime.wire.status import RunStatus
 from tests.journeys import command
 from tests.support import pacing
 
@@ -23,6 +26,25 @@ def kill_learner(run):
     run.reach_midway()
     run.kill(run.learners[0])
     run.join(run.learners[:1])
+
+
+def come_and_go(run):
+    """One volunteer is killed and one leaves. The third trains alone until a site would be missed, and both return."""
+    killed, leaving, _ = run.learners
+
+    def is_absence_long(status):
+        health = assess(RunStatus.parse(status))
+        assert health.state == "healthy", health.problems
+        lost = [each for each in status["learners"] if not (each["connected"] or each["has_left"])]
+        return any(each["idle_s"] >= SILENCE_S for each in lost)
+
+    run.reach_midway()
+    run.kill(killed)
+    assert run.stop(leaving, signal.SIGINT) == 0
+    run.allow(1.5)  # a third of this is half of the budget
+    run.wait_status(is_absence_long, "a long absence of the killed volunteer")
+    run.allow(0)
+    run.join([killed, leaving])
 
 
 def crash_site(run):

@@ -83,6 +83,8 @@ def test_journey(journey, tmp_path):
             checks.run_from_scratch_fits_its_fleet(run, exports[-1])
         if journey.midway.name == "founder_asleep":
             checks.outage_is_named(run, exports[-1])
+        if journey.midway.name == "come_and_go":
+            checks.no_setback_is_named(run, exports[-1])
         checks.bases_were_streamed(run)
         checks.reported_loss_is_true(run, status, exports[-1])
         checks.report_raises_no_alarm(run, status)
