@@ -17,7 +17,7 @@ from geo_diloco.manifest import CodecSpec, Digest, FragmentId, MonoMs, Version
 from geo_diloco.protocol.chain.ledger import Ledger
 from geo_diloco.protocol.events import EntryStored
 from geo_diloco.protocol.messages import Commit, Entry
-from geo_diloco.protocol.reasons import Text, Why
+from geo_diloco.protocol.reasons import Reason, Text, Why
 from geo_diloco.protocol.schedule import POOLED_DOWNLOADS
 
 WINDOW_MS = 30_000
@@ -151,7 +151,7 @@ class Downlink:
         self._has_warned = True
         return rates
 
-    def warning(self, rates: tuple[float, float]) -> Text:
+    def warning(self, rates: tuple[float, float]) -> Reason:
         """Explain the result of `take_warning` to the learner's user."""
         if self._is_at_limit:
             return Why.DOWNLOAD_LIMIT_WASTES_WORK(*rates)
