@@ -137,15 +137,25 @@ class Downlink:
         per_ms = 8e-3 / (self._now - since.at)
         received_mbit = (self._received_bytes - since.received) * per_ms
         needed_mbit = (self._announced_bytes - since.announced) * per_ms
+        return received_mbit, needed_mbit
+
+    def _blamed_rates(self) -> tuple[float, float] | None:
+        """Return the `rates`, with the link's in place of the updates' if it is measured, or None if it suffices."""
+        rates = self.rates()
+        if rates is None or not self._link_bytes_per_s:
+            return rates
         if self.are_most_behind and not self._is_at_limit:
-            return received_mbit, needed_mbit
-        return max(received_mbit, 8e-6 * self._link_bytes_per_s), needed_mbit
+            return rates
+        link_mbit = 8e-6 * self._link_bytes_per_s
+        received_mbit, needed_mbit = rates
+        is_too_slow = needed_mbit > MARGIN * max(link_mbit, received_mbit)
+        return (link_mbit, needed_mbit) if is_too_slow else None
 
     def take_warning(self, num_fragments: int) -> tuple[float, float] | None:
         """Return the `rates` if the learner is over a sweep behind and losing ground, once until it has caught up."""
         if self._has_warned or len(self._waiting) <= num_fragments:
             return None
-        rates = self.rates()
+        rates = self._blamed_rates()
         if rates is None or rates[1] <= rates[0]:
             return None
         self._has_warned = True
@@ -166,7 +176,7 @@ class Downlink:
 
     def describe(self, codec_down: CodecSpec) -> Text:
         """Explain that the link cannot keep up. Empty if it can."""
-        rates = self.rates()
+        rates = self._blamed_rates()
         if rates is None or rates[1] <= MARGIN * rates[0]:
             return ""
         if self._is_at_limit:

@@ -60,11 +60,13 @@ def test_a_slow_link_is_reported_with_both_rates() -> None:
     assert link.downlink.describe(BF16) == Why.DOWNLINK_SLOW_FOR_CODEC(about(0.51), about(0.81))
 
 
-def test_a_fast_link_is_not_blamed_for_updates_that_wait_for_something_else() -> None:
-    link = Link(takes_ms=10_000, measured=(2 * SIZE, True))
+@pytest.mark.parametrize("link_bytes_per_s", [2 * SIZE, 97_000], ids=["fast", "about as fast as needed"])
+def test_a_link_is_not_blamed_for_updates_that_wait_for_something_else(link_bytes_per_s) -> None:
+    link = Link(takes_ms=10_000, measured=(link_bytes_per_s, True))
     assert link.run(100) == ""
     assert link.downlink.take_warning(4) is None
-    assert link.downlink.latest_bytes_per_s == 2 * SIZE
+    assert link.downlink.latest_bytes_per_s == link_bytes_per_s
+    assert link.downlink.rates() == (about(0.08), about(0.8))
 
 
 @pytest.mark.parametrize(
