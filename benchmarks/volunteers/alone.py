@@ -1,6 +1,6 @@
 """Train the job on one machine with a plain PyTorch loop, and store the losses by which fleets are judged.
 
-    python -m benchmarks.volunteers.alone FOLDER                                 # three budgets at two rates
+    python -m benchmarks.volunteers.alone FOLDER                                 # four budgets at two rates
     python -m benchmarks.volunteers.alone FOLDER --tokens 16_800_000 --rates 0.5
 
 The step, the optimizer, the peak rate and its decay are those that `init --tokens` chooses for one machine.
@@ -29,7 +29,7 @@ from geo_diloco.training.loop.builtin import make_optimizer
 from geo_diloco.training.models.builder import build_model
 from geo_diloco.version import __version__
 
-BUDGETS = (2_100_000, 4_200_000, 8_400_000)
+BUDGETS = (1_050_000, 2_100_000, 4_200_000, 8_400_000)
 RATES = (1.0, 0.5)
 """Factors on the default learning rate."""
 DOCUMENTS_AT_ONCE = 500
