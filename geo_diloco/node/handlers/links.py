@@ -93,12 +93,10 @@ class Links:
         heard: Callable[[PeerId, Message], None],
         log: EventLog,
         take_policy: Callable[[str], object] = lambda signed: None,
-        ignores: Callable[[Envelope], bool] = lambda envelope: False,
     ) -> None:
         """Create an empty set of links.
 
         `url_of` returns a peer's URL, if it has one. `heard` receives each message from a standby, after the core.
-        A message that the node `ignores` is treated as lost.
         """
         self._driver = driver
         self._sealer = sealer
@@ -106,7 +104,8 @@ class Links:
         self._url_of = url_of
         self._take_entry = take_entry
         self._take_policy = take_policy
-        self._ignores = ignores
+        self.ignores: Callable[[Envelope], bool] = lambda envelope: False
+        """Returns whether to treat a message as lost."""
         self._on_standby_message = heard
         self._log = log
         self._links: dict[PeerId, list[ControlLink]] = {}
@@ -239,7 +238,7 @@ class Links:
 
     def _deliver(self, link: ControlLink, envelope: Envelope) -> None:
         message = self._take_names(link, envelope.message)
-        if self._ignores(envelope):
+        if self.ignores(envelope):
             return
         self._driver.feed(
             Received(

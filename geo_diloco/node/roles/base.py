@@ -123,9 +123,7 @@ class Node(ABC):
         self.failure: BaseException | None = None
         peer = ctx.identity.peer_id
         boot = _boot(ctx, hello)
-        tape_bytes = None if keeps_history(ctx.config) else history_budget(ctx.config, TAPE_BYTES_KEPT)
-        tape = TapeWriter(ctx.run_dir.tape, boot, bytes_kept=tape_bytes)
-        self.driver = driver = Driver(boot.fresh_core(), log=ctx.log, tape=tape)
+        self.driver = driver = _driver(ctx, boot)
         self.core = driver.core
         self.locator = PeerLocator(ctx, driver, directory, book, transfers, hello.address)
         self.relays = known_relays(transfers.session)
@@ -141,7 +139,6 @@ class Node(ABC):
             url_of=sources.url_of,
             take_entry=self.follower.take_entry,
             take_policy=ctx.policy.offer,
-            ignores=self._catch_up.is_premature,
             heard=self._on_standby_message,
             log=ctx.log,
         )
@@ -245,6 +242,7 @@ class Node(ABC):
         if self.ctx.manifest.script is not None:
             self._spawn(self.description.run(), name="description")
         self._spawn(self.compactor.run(), name="compaction")
+        self.links.ignores = self._catch_up.is_premature
         catch_up = self._catch_up.run(self.follower.refused, lambda: self.reconnector.connection != 0)
         self._spawn(catch_up, name="catch up")
         self._spawn(self.follower.skip_outweighed_updates(), name="skip updates")
@@ -470,6 +468,12 @@ def _boot(ctx: NodeContext, hello: HelloInfo) -> Boot:
         seat=_local_peer(ctx),
         rules=ctx.manifest.rules(),
     )
+
+
+def _driver(ctx: NodeContext, boot: Boot) -> Driver:
+    tape_bytes = None if keeps_history(ctx.config) else history_budget(ctx.config, TAPE_BYTES_KEPT)
+    tape = TapeWriter(ctx.run_dir.tape, boot, bytes_kept=tape_bytes)
+    return Driver(boot.fresh_core(), log=ctx.log, tape=tape)
 
 
 def _source_pool(ctx: NodeContext, transfers: TransferContext, locator: PeerLocator) -> SourcePool:
