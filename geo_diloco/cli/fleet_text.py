@@ -21,11 +21,14 @@ from geo_diloco.training.planning.capacity import (
     ServerPlan,
 )
 from geo_diloco.training.planning.recipe import Recipe
-from geo_diloco.tuning.fitting import with_schedule
+from geo_diloco.tuning.fine_tunes import FineTune
+from geo_diloco.tuning.fitting import QualityRun
+from geo_diloco.tuning.kinds import kind_of
 from geo_diloco.tuning.links import FleetLinks
-from geo_diloco.tuning.quality import FACTOR_MAX, shape_of
+from geo_diloco.tuning.quality import FACTOR_MAX, FleetSize
 from geo_diloco.tuning.schedule import LOAD_MAX, best_schedule, closing_s
 from geo_diloco.tuning.sharing import MERGES_ENOUGH, STEPS_ENOUGH
+from geo_diloco.tuning.worth import Worth, worth_of
 
 _ADD_SERVER = (
     "To add a server, copy invite.txt from the founder's folder to another machine, and run there:\n"
@@ -63,6 +66,8 @@ class _Estimate(NamedTuple):
     relayed_bytes: float
     token_factor: float
     """The multiple of one machine's tokens that these learners need for its quality."""
+    worth: Worth
+    """Valid from scratch."""
     interval_steps: int
     up_mbit: float
     down_mbit: float
@@ -75,7 +80,10 @@ def _estimate(recipe: Recipe, step_seconds: float, links: FleetLinks) -> _Estima
     server = ServerPlan(recipe=recipe, layout=run_layout(recipe.manifest), step_seconds=step_seconds)
     job = replace(job, merge_s=server.with_learners(links.learners).merge_seconds())
     schedule = best_schedule(job, links)
-    shape = shape_of(rules, with_schedule(plan, schedule, rules), [1.0] * links.learners, plan.step_samples)
+    kind = kind_of(rules)
+    plan = kind.with_schedule(plan, schedule)
+    size = FleetSize.of([1.0] * links.learners, plan.step_samples)
+    shape = (kind if isinstance(kind, QualityRun) else FineTune(rules)).shape(plan, size)
     steps = shape.steps / shape.widening * (1.0 if recipe.has_own_budget else min(FACTOR_MAX, shape.token_factor))
     sweeps = max(1.0, steps / schedule.interval_steps)
     sweep_s = schedule.interval_steps * job.step_s
@@ -85,6 +93,7 @@ def _estimate(recipe: Recipe, step_seconds: float, links: FleetLinks) -> _Estima
         merges=shape.steps / shape.widening / schedule.interval_steps,
         relayed_bytes=links.learners * sweeps * (up_bytes + down_bytes),
         token_factor=shape.token_factor,
+        worth=worth_of(rules, plan, size, learners=links.learners, num_elements=recipe.parameters),
         interval_steps=schedule.interval_steps,
         up_mbit=8 * up_bytes / sweep_s / 1e6,
         down_mbit=8 * down_bytes / sweep_s / 1e6,
@@ -110,8 +119,8 @@ def time_lines(
         lines.append("One machine would do: this run is over about as soon as others have joined it.")
     factor = estimates[expected].token_factor / estimates[1].token_factor
     if not recipe.is_fine_tune:
-        sooner = speed_up_text(expected / factor, estimates[expected].merges, beside="one")
-        worth = f"worth: {expected:,} learners {sooner}."
+        fleet_worth = estimates[expected].worth._replace(machines=expected / factor)
+        worth = f"worth: {expected:,} learners {speed_up_text(fleet_worth)}."
         lines.append(worth if recipe.learners > 1 else f"{worth} Give --learners for another number.")
     fleet = f"{expected:,} learners"
     budget = recipe.manifest.stop.tokens

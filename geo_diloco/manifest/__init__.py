@@ -533,6 +533,8 @@ class AdaptiveSpec:
 
 BUDGET_ASSET = "plan/adaptive-budget"
 """Marks a founded run whose budget adapts. Releases before 0.13.0 could not parse a key that says so."""
+USUAL_FLEET_ASSET = "plan/usual-fleet"
+"""Marks a founded run from scratch that plans for its usual fleet. One that 0.14.0 founded keeps its rules."""
 
 ADAPTIVE_SECTIONS: dict[str, str] = {
     each.name: each.metadata["section"] for each in dataclasses.fields(AdaptiveSpec) if each.metadata["section"]
@@ -622,6 +624,7 @@ class RunManifest:
         """
         keeps_quality = self.script is None and self.adaptive is not None and self.adaptive.mu is not None
         is_from_scratch = keeps_quality and self.model.is_pretraining
+        has_new_plan = not self.founder or any(asset.name == USUAL_FLEET_ASSET for asset in self.assets)
         return RunRules(
             inner=self.inner,
             sync=self.sync,
@@ -640,6 +643,7 @@ class RunManifest:
             adaptive=self._still_adaptive(),
             keeps_quality=keeps_quality,
             is_from_scratch=is_from_scratch,
+            plans_for_usual_fleet=is_from_scratch and has_new_plan and not self.sync.lockstep,
             is_open_ended=is_from_scratch and self.inner.schedule == "constant" and self.stop == StopSpec(),
             data=DataRules(batch_size=self.data.batch_size, weights=tuple(each.weight for each in self.data.mix)),
             script=self.script,
@@ -707,6 +711,8 @@ class RunRules:
     """The manifest describes one machine's training, whose quality the plan keeps. `adaptive.mu` says so."""
     is_from_scratch: bool = field(default=False, metadata=OPTIONAL, repr=False)
     """That training begins with random weights."""
+    plans_for_usual_fleet: bool = field(default=False, metadata=OPTIONAL, repr=False)
+    """Its plan is for the learners that usually train, and not for those that are present."""
     is_open_ended: bool = field(default=False, metadata=OPTIONAL, repr=False)
     """Its manifest has a constant rate and no stop rule."""
     data: DataRules = field(default=DataRules(), metadata=OPTIONAL, repr=False)

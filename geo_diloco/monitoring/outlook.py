@@ -71,10 +71,12 @@ def share_done(rule: ScheduleInfo | None, tokens: int, progress: float) -> float
     """Return the completed share of a run's limit.
 
     `progress` drives the rate's schedule and goes on smoothly after an amended limit, so it can differ from that share.
+    If a plan lengthens the budget, the share stays where it is until the tokens have caught up.
     """
     if rule is None or not rule.stop_tokens or rule.stop_commits or rule.stop_minutes:
         return progress
-    return min(1.0, tokens / rule.stop_tokens)
+    share = min(1.0, tokens / rule.stop_tokens)
+    return max(share, progress) if rule.is_budget_planned else share
 
 
 def sequences_amended_at(status: RunStatus) -> int:

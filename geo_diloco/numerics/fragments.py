@@ -262,13 +262,14 @@ def split_threshold(model: nn.Module, manifest: RunManifest) -> int | None:
     """Return the number of elements above which a tensor is split by rows, or None if tensors stay whole.
 
     This is the manifest's `sync.split_above`. If that is unset and the run is not yet founded, it is computed from the
-    model's tensor sizes.
+    model's tensor sizes. A run from scratch splits small tensors too, because a larger fragment's merges come later.
     """
     if manifest.founder or manifest.sync.split_above is not None:
         return manifest.sync.split_above
     sizes = [tensor.numel() for tensor in named_trainable(model).values()]
     mean = sum(sizes) // manifest.sync.num_fragments
-    return mean // 2 if max(sizes, default=0) > max(mean, LARGE_TENSOR) else None
+    whole_max = mean if manifest.rules().plans_for_usual_fleet else max(mean, LARGE_TENSOR)
+    return mean // 2 if max(sizes, default=0) > whole_max else None
 
 
 def _named_buffers(model: nn.Module, names: Sequence[str]) -> dict[str, Tensor]:

@@ -571,6 +571,7 @@ class PeerMachine:
             progress=ledger.progress,
             rules=rules_at(self._rules, ledger.amended, ledger.plan),
             amended=ledger.amended,
+            num_elements=sum(ledger.num_elements),
             plan=ledger.plan,
             is_limit_at_servers=self._syncer is not None and self._syncer.is_limit_at_servers,
             heldout=tuple(ledger.heldout),

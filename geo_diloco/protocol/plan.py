@@ -154,6 +154,7 @@ def planned_step_tokens(rules: RunRules, plan: FleetPlan | None, peer: PeerId) -
 def planned_weight_decay(rules: RunRules) -> float | None:
     """Return the weight decay for the rules in force, or None for the manifest's.
 
-    The outer step lengthens the decay along with the rest of a delta, and this undoes that.
+    The outer step lengthens the decay along with the rest of a delta. A run that 0.14.0 founded undoes that.
     """
-    return rules.inner.weight_decay * (1 - rules.outer.mu) if rules.is_from_scratch else None
+    undoes_outer_step = rules.is_from_scratch and not rules.plans_for_usual_fleet
+    return rules.inner.weight_decay * (1 - rules.outer.mu) if undoes_outer_step else None

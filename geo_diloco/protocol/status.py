@@ -275,6 +275,8 @@ class PeerStatus:
     """The amendments that are still in force."""
     heldout: tuple[tuple[Seq, float], ...]
     versions: tuple[Version, ...]
+    num_elements: int = 0
+    """The trained parameters."""
     plan: FleetPlan | None = None
     is_limit_at_servers: bool = False
     """On the syncer: whether the servers' link limits the plan's interval, instead of the learners' own."""

@@ -8,57 +8,50 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import replace
-from math import ceil, inf
+from math import ceil, inf, sqrt
 
 from geo_diloco.manifest import MonoMs, PeerId, RunRules
 from geo_diloco.protocol.plan import FleetPlan, has_adaptive_budget
 from geo_diloco.protocol.syncer.fleet import FleetView
-from geo_diloco.tuning.fitting import with_resting
+from geo_diloco.tuning.kind import Keeper
 from geo_diloco.tuning.quality import (
     FACTOR_MAX,
+    Costs,
     FleetShape,
+    FleetSize,
     overdue_tokens,
-    rate_factor,
     shape_of,
     useful_learners,
-    wide_step_factor,
 )
-from geo_diloco.tuning.sharing import INTERVAL_MIN, MERGES_ENOUGH, own_budget, rounded
+from geo_diloco.tuning.sharing import MERGES_ENOUGH, own_budget, rounded, with_resting
 
 CHANGE_MIN = 1.05
 """The budget changes only by this factor or more."""
-RATE_CHANGE_MIN = 1.15
-"""The same for a rate that follows the step, which varies with the measured speeds."""
 SETTLE_MS = 5_000
 """For how long a change must be wanted once training has begun."""
 REST_SWEEPS = 3
 """A change of who rests must also be wanted for this many sweeps, in which the links are measured again."""
-FIRST_SWEEPS = 2
-"""The links decide the interval within these sweeps. Until then, the rate warms up as for fast links."""
-WARMUP_SHARE_MAX = 0.1
-"""A run from scratch keeps its warm-up while that is at most this share of a learner's steps."""
 SETTLE_SHARE = 0.1
 """A change that was wanted while this share of one machine's budget was trained waits for neither."""
 
 
-class BudgetKeeper:
-    """Remembers, for one term, the factor for which the rest of the budget was planned."""
+class BudgetKeeper(Keeper):
+    """Remembers the factor for which the rest of the budget was planned. The rate changes only with that budget."""
 
-    def __init__(self, fleet: FleetView, settled_at: MonoMs) -> None:
-        """Before `settled_at`, learners of the previous term may still be on their way."""
+    def __init__(self, fleet: FleetView, settled_at: MonoMs, costs: Costs) -> None:
+        self._costs = costs
         self._factor = fleet.rules.stop.tokens / max(1, own_budget(fleet.rules)) or 1.0
         self._settled_at = settled_at if fleet.num_commits else 0
-        self._change = _Wish(sweeps=0)
-        self._rate = _Wish(sweeps=0)
-        self._rest = _Wish(sweeps=REST_SWEEPS)
+        self._change = Wish(sweeps=0)
+        self._rest = Wish(sweeps=REST_SWEEPS)
         self._sweep_tokens = inf
         """The tokens between two merges of a fragment that the budget allows for."""
         self._counted_commits = fleet.num_commits
         self._overdue = 0.0
         """The overdue tokens that the budget has not yet made up for."""
 
-    def count_overdue(self, fleet: FleetView) -> None:
-        """Look at the commits since the last call."""
+    def observe(self, fleet: FleetView) -> None:
+        """Count the overdue tokens of the commits since the last call."""
         new = fleet.num_commits - self._counted_commits
         self._counted_commits = fleet.num_commits
         for commit in fleet.latest_commits[::-1][:new]:
@@ -68,40 +61,56 @@ class BudgetKeeper:
     def plan(
         self, plan: FleetPlan, fleet: FleetView, speeds: Mapping[PeerId, float], step_tokens: int, now: MonoMs
     ) -> FleetPlan:
-        """`speeds` are those of the learners that train, and of those that rest. `step_tokens` is a median one's."""
-        if not fleet.rules.stop.tokens:
+        rules = fleet.rules
+        if not rules.stop.tokens:
             return with_resting(plan, ())
         if now < self._settled_at:
             return plan
         working = [speeds[each.peer] for each in fleet.learners if each.is_expected]
-        shape = shape_of(fleet.rules, plan, working, step_tokens, fleet.timing)
-        self._sweep_tokens = own_budget(fleet.rules) / min(MERGES_ENOUGH, shape.merges)
-        is_adaptive = has_adaptive_budget(fleet.rules)
+        present = shape_of(rules, self._costs, plan, FleetSize.of(working, step_tokens), fleet.timing)
+        self._sweep_tokens = own_budget(rules) / min(MERGES_ENOUGH, present.merges)
+        shape = self._planned_shape(plan, fleet, present)
+        is_adaptive = has_adaptive_budget(rules)
         factor = min(FACTOR_MAX, shape.token_factor) if is_adaptive else 1.0
         if not fleet.has_begun:
-            plan = _with_warmup(plan, fleet, shape, factor)
-        if is_adaptive and self._change.is_due(_differs(factor, self._factor), fleet, now):
+            plan = self._with_warmup(plan, rules, shape, factor)
+        is_rescaled = is_adaptive and self._change.is_due(differs(factor, self._factor), fleet, now)
+        if is_rescaled:
             plan = self._with_budget(plan, fleet, factor)
-            plan = replace(plan, learning_rate=self._learning_rate(plan, fleet, shape))
         elif is_adaptive:
             plan = self._with_overdue_work(plan, fleet)
-        if fleet.rules.is_from_scratch:
-            rate = self._learning_rate(plan, fleet, shape)
-            if self._rate.is_due(_differs(rate, plan.learning_rate, RATE_CHANGE_MIN), fleet, now):
-                plan = replace(plan, learning_rate=rate)
+        plan = self._with_rates(plan, fleet, shape, now, is_rescaled=is_rescaled)
         if not is_adaptive:  # an owner who has set the budget wants every learner
             return with_resting(plan, ())
-        resting = _resting(plan, fleet, shape, speeds)
+        resting = _resting(plan, fleet, present, speeds)
         return with_resting(plan, resting) if self._rest.is_due(resting != plan.resting, fleet, now) else plan
 
-    def _learning_rate(self, plan: FleetPlan, fleet: FleetView, shape: FleetShape) -> float:
-        rules = fleet.rules
+    def _planned_shape(self, plan: FleetPlan, fleet: FleetView, present: FleetShape) -> FleetShape:
+        """Return the shape that the budget and the rates are for."""
+        return present
+
+    def _with_rates(
+        self, plan: FleetPlan, fleet: FleetView, shape: FleetShape, now: MonoMs, *, is_rescaled: bool
+    ) -> FleetPlan:
+        return replace(plan, learning_rate=self._learning_rate(plan, fleet.rules)) if is_rescaled else plan
+
+    def _learning_rate(self, plan: FleetPlan, rules: RunRules, factor: float = 1.0) -> float:
+        """Return `factor` times one machine's rate, lowered as that of a machine with the planned budget would be."""
         if rules.adaptive is None or rules.adaptive.learning_rate is None:
             return plan.learning_rate
-        is_interval_known = fleet.num_commits >= FIRST_SWEEPS * rules.sync.num_fragments
-        interval = rules.sync.interval_steps if is_interval_known else INTERVAL_MIN
-        factor = rate_factor(self._factor) * wide_step_factor(rules, shape, interval)
-        return rounded(rules.adaptive.learning_rate * factor)
+        return rounded(rules.adaptive.learning_rate * factor / sqrt(self._factor))
+
+    def _with_warmup(self, plan: FleetPlan, rules: RunRules, shape: FleetShape, factor: float) -> FleetPlan:
+        """Fit the warm-up to a learner's steps, in a run of `factor` times one machine's tokens."""
+        if rules.adaptive is None or rules.adaptive.warmup_steps is None:
+            return plan
+        own_steps = rules.adaptive.warmup_steps
+        kept_steps = factor / shape.widening
+        return replace(plan, warmup_steps=min(own_steps, ceil(self._longest_warmup(own_steps, shape) * kept_steps)))
+
+    def _longest_warmup(self, own_steps: int, shape: FleetShape) -> float:
+        """Return how many of one machine's steps the warm-up may cover."""
+        return own_steps
 
     def _with_budget(self, plan: FleetPlan, fleet: FleetView, factor: float) -> FleetPlan:
         rules = fleet.rules
@@ -115,20 +124,21 @@ class BudgetKeeper:
         rules = fleet.rules
         stretch = 1.0 if rules.inner.schedule == "constant" else 2 / (1 + fleet.progress)
         budget = rules.stop.tokens + stretch * self._overdue
-        if not _differs(budget, rules.stop.tokens):
+        if not differs(budget, rules.stop.tokens):
             return plan
         self._overdue = 0.0
         return replace(plan, budget=_within_limits(budget, rules))
 
 
-class _Wish:
-    """Becomes due once it has been held for `SETTLE_MS` and some sweeps, or for `SETTLE_SHARE`.
+class Wish:
+    """Becomes due once it has been held for `SETTLE_MS` and some sweeps, or, unless it is patient, for `SETTLE_SHARE`.
 
     Until training begins, it is due at once.
     """
 
-    def __init__(self, *, sweeps: int) -> None:
+    def __init__(self, *, sweeps: int, is_patient: bool = False) -> None:
         self._sweeps = sweeps
+        self._share = inf if is_patient else SETTLE_SHARE
         self._since: tuple[MonoMs, FleetView] | None = None
 
     def is_due(self, is_held: bool, fleet: FleetView, now: MonoMs) -> bool:
@@ -140,13 +150,13 @@ class _Wish:
         began_at, first = self._since = self._since or (now, fleet)
         has_merged = fleet.num_commits - first.num_commits >= self._sweeps * fleet.rules.sync.num_fragments
         has_waited = now - began_at >= SETTLE_MS and has_merged
-        has_trained = _trained(fleet) - _trained(first) >= SETTLE_SHARE * own_budget(fleet.rules)
+        has_trained = _trained(fleet) - _trained(first) >= self._share * own_budget(fleet.rules)
         if has_waited or has_trained:
             self._since = None
         return has_waited or has_trained
 
 
-def _differs(first: float, second: float, factor: float = CHANGE_MIN) -> bool:
+def differs(first: float, second: float, factor: float = CHANGE_MIN) -> bool:
     return max(first, second) >= factor * min(first, second)
 
 
@@ -158,27 +168,18 @@ def _trained(fleet: FleetView) -> int:
     return min(fleet.rules.stop.tokens, fleet.merged_tokens + fleet.unmerged_tokens)
 
 
-def _with_warmup(plan: FleetPlan, fleet: FleetView, shape: FleetShape, factor: float) -> FleetPlan:
-    """Fit the warm-up to a learner's steps, in a run of `factor` times one machine's tokens."""
-    adaptive = fleet.rules.adaptive
-    if adaptive is None or adaptive.warmup_steps is None:
-        return plan
-    kept_steps = factor / shape.widening
-    full_length = WARMUP_SHARE_MAX * shape.steps if fleet.rules.is_from_scratch else adaptive.warmup_steps
-    return replace(plan, warmup_steps=min(adaptive.warmup_steps, ceil(full_length * kept_steps)))
-
-
 def _resting(plan: FleetPlan, fleet: FleetView, shape: FleetShape, speeds: Mapping[PeerId, float]) -> frozenset[PeerId]:
     """Return the learners that should rest. Nobody does if the others lack its data."""
     resting = plan.resting
     if not fleet.has_begun or fleet.rules.unlike_data:
         return resting
     ranked = sorted(speeds, key=lambda peer: (-speeds[peer], peer))
-    count = max(fleet.rules.sync.quorum, useful_learners(shape, [speeds[peer] for peer in ranked]))
-    if count == len(shape.speeds):
+    present = sum(each.is_expected for each in fleet.learners)
+    count = max(fleet.rules.sync.quorum, useful_learners(shape, present, [speeds[peer] for peer in ranked]))
+    if count == present:
         return resting
-    if count > len(shape.speeds):
-        woken = [peer for peer in ranked if peer in resting][: count - len(shape.speeds)]
+    if count > present:
+        woken = [peer for peer in ranked if peer in resting][: count - present]
         return resting.difference(woken)
     working = [peer for peer in ranked if peer not in resting]
     return resting.intersection(speeds).union(working[count:])

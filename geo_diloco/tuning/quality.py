@@ -1,8 +1,8 @@
-"""Model what a fleet costs a run, and the rates that suit it (docs/design/planning.md).
+"""Model what a fleet costs a run (docs/design/planning.md).
 
 A fleet learns less from a token than one machine, for two reasons. Between two merges its learners find partly the same
-improvements, and steps that cannot be split are fewer. Both losses grow with the square root of what is done side by
-side, and shrink with the square root of the number of turns that the run has.
+improvements, and steps that cannot be split are fewer. Both losses grow with what is done side by side, and shrink with
+the number of turns that the run has.
 """
 
 from __future__ import annotations
@@ -10,13 +10,14 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 from math import sqrt
+from typing import NamedTuple
 
-from geo_diloco.manifest import LoraSpec, RunRules
+from geo_diloco.manifest import RunRules
 from geo_diloco.protocol.messages import Participant
 from geo_diloco.protocol.plan import FleetPlan
 from geo_diloco.protocol.syncer.timing import ON_TIME, MergeTiming
-from geo_diloco.tuning.schedule import ROUND_SHARE_MAX, USUAL_SPARSE_COSTS, SparseCosts
-from geo_diloco.tuning.sharing import GAIN_LEARNERS_MAX, INTERVAL_MIN, MERGES_ENOUGH, total_steps
+from geo_diloco.tuning.schedule import ROUND_SHARE_MAX, SparseCosts
+from geo_diloco.tuning.sharing import INTERVAL_MIN, MERGES_ENOUGH, total_steps
 
 STEP_COST = 4.5
 """The weight of the loss from fewer steps in `FleetShape.token_factor`."""
@@ -26,28 +27,12 @@ OVERDUE_SWEEPS = 1.5
 """A delta that covers more sweeps than this is worth only one."""
 INTERVAL_GAIN_MIN = 1.01
 """A run from scratch merges more often only if that brings its quality nearer by this factor."""
-FITTED_MERGES_MIN = 100
-"""From scratch, `FleetShape.token_factor` is only a lower bound for a run of fewer merges."""
-OWN_RATE_STEPS = 24
-"""From this interval on, the other learners do not raise a learner's rate."""
-HALF_MOMENTUM_STEPS = 3
-"""With Muon, an interval of this many steps halves the outer momentum."""
 FACTOR_MAX = 2.0
 """A fleet trains at most this many times one machine's tokens."""
 REST_GAIN = 0.97
 """Learners begin or end a rest only if that lowers the remaining time to this fraction."""
 COUNTS_MAX = 64
 """The most sizes of a fleet, or intervals, that are compared."""
-ADAPTER_RATE = 1.5e-3
-ADAPTER_RATE_STEPS = 100
-"""One machine trains an adapter at `ADAPTER_RATE` if it takes up to this many steps. With more, the rate
-falls with their square root.
-"""
-ADAPTER_RATE_MIN = 4e-4
-RANK_FACTOR_MAX = 2.0
-LARGE_PARAMETERS = 10_000_000
-LARGE_ADAPTER_RATE = 1e-3
-"""The highest rate for a base of `LARGE_PARAMETERS` or more, which has more knowledge to lose."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -56,23 +41,32 @@ class Costs:
 
     merge: float
     """The weight of that loss in `FleetShape.token_factor`."""
+    power: float
+    """The power of the learners and of the merges in that loss."""
     sparse: SparseCosts
 
 
-FINE_TUNE = Costs(merge=1.0, sparse=USUAL_SPARSE_COSTS)
-FROM_SCRATCH = Costs(merge=3.5, sparse=SparseCosts(up=3.5, down=3.5, both=4.0))
+class FleetSize(NamedTuple):
+    """A fleet, in learners of the median speed."""
 
+    learners: float
+    """The number of equal learners whose mean cancels as much noise."""
+    speed: float
+    """The sum of the speeds."""
+    step_tokens: float
+    """The tokens that all learners train during one step of the median one."""
 
-def costs_of(rules: RunRules) -> Costs:
-    return FROM_SCRATCH if rules.is_from_scratch else FINE_TUNE
+    @classmethod
+    def of(cls, speeds: Collection[float], step_tokens: float) -> FleetSize:
+        """Describe learners with these speeds, if one with a speed of 1 takes steps of `step_tokens`."""
+        return cls(equal_learners(speeds), sum(speeds), step_tokens * sum(speeds))
 
 
 @dataclass(frozen=True, kw_only=True)
 class FleetShape:
     """How a fleet takes one machine's budget."""
 
-    speeds: Sequence[float]
-    """Of the learners, in any unit."""
+    size: FleetSize
     steps: float
     """One machine's."""
     widening: float
@@ -84,38 +78,40 @@ class FleetShape:
     @property
     def token_factor(self) -> float:
         """The tokens with which the fleet reaches one machine's quality, over that machine's."""
-        merge_loss = (sqrt(equal_learners(self.speeds)) - 1) / sqrt(self.merges)
+        power = self.costs.power
+        merge_loss: float = (self.size.learners**power - 1) / self.merges**power
         step_loss = (sqrt(max(1.0, self.widening)) - 1) / sqrt(self.steps)
         return 1 + self.costs.merge * merge_loss + STEP_COST * step_loss
 
     @property
     def duration(self) -> float:
         """The time to that quality, over that of one machine with a speed of 1."""
-        return self.token_factor / sum(self.speeds)
+        return self.token_factor / self.size.speed
 
     def with_speeds(self, speeds: Sequence[float]) -> FleetShape:
         """Return the shape of other learners, if steps and sweeps take as long as they do now."""
-        growth = sum(speeds) / sum(self.speeds)
+        growth = sum(speeds) / self.size.speed
         merges = min(self.merges / growth, max(self.merges, MERGES_ENOUGH))
-        return replace(self, speeds=speeds, widening=self.widening * growth, merges=merges)
+        size = FleetSize.of(speeds, self.size.step_tokens / self.size.speed)
+        return replace(self, size=size, widening=self.widening * growth, merges=merges)
 
 
 def shape_of(
-    rules: RunRules, plan: FleetPlan, speeds: Collection[float], step_tokens: float, timing: MergeTiming = ON_TIME
+    rules: RunRules, costs: Costs, plan: FleetPlan, size: FleetSize, timing: MergeTiming = ON_TIME
 ) -> FleetShape:
-    """Describe learners with these speeds, if one with a speed of 1 takes steps of `step_tokens`. Requires a budget."""
-    widening = step_tokens * sum(speeds) / rules.tokens_per_step
-    interval: float = _interval(rules, plan)
+    """Requires a budget."""
+    widening = size.step_tokens / rules.tokens_per_step
+    interval: float = interval_of(rules, plan)
     if excess := _excess_delay(timing, interval, plan):
         interval = max(interval, timing.sweep_steps) * (1 + LATE_COST * excess)
-    costs = costs_of(rules)
     interval *= costs.sparse.of(is_sparse_up=plan.is_sparse_up, is_sparse_down=plan.is_sparse_down)
     steps = total_steps(rules)
     merges = max(1.0, steps / (interval * widening))
-    return FleetShape(speeds=tuple(speeds), steps=steps, widening=widening, merges=merges, costs=costs)
+    return FleetShape(size=size, steps=steps, widening=widening, merges=merges, costs=costs)
 
 
-def _interval(rules: RunRules, plan: FleetPlan) -> int:
+def interval_of(rules: RunRules, plan: FleetPlan) -> int:
+    """Return the interval that holds once the plan is in force."""
     is_planned = rules.adaptive is not None and rules.adaptive.interval_steps is not None
     return plan.interval_steps if is_planned else rules.sync.interval_steps
 
@@ -168,60 +164,26 @@ def equal_learners(shares: Collection[float]) -> float:
     return sum(shares) ** 2 / sum(each**2 for each in shares)
 
 
-def useful_learners(shape: FleetShape, candidates: Sequence[float]) -> int:
-    """Return how many of these speeds, which are sorted from the highest, reach one machine's quality soonest."""
-    stride = 1 + len(candidates) // COUNTS_MAX
-    shapes = [shape.with_speeds(candidates[:count]) for count in (*range(1, len(candidates), stride), len(candidates))]
-    allowed = [shapes[0], *(each for each in shapes if each.token_factor <= FACTOR_MAX)]
-    best = min(allowed, key=lambda each: each.duration)
-    keeps_quality = REST_GAIN * shape.token_factor <= FACTOR_MAX
-    is_good_enough = keeps_quality and best.duration > REST_GAIN * shape.duration
-    return len(shape.speeds if is_good_enough else best.speeds)
+def useful_learners(shape: FleetShape, working: int, candidates: Sequence[float]) -> int:
+    """Return how many of these speeds, which are sorted from the highest, reach one machine's quality soonest.
 
-
-def adapter_rate(steps: float, parameters: int) -> float:
-    """Return the peak rate for one machine that takes this many steps, with a linear decay to zero."""
-    rate = ADAPTER_RATE * sqrt(ADAPTER_RATE_STEPS / max(1.0, steps))
-    highest = LARGE_ADAPTER_RATE if parameters >= LARGE_PARAMETERS else ADAPTER_RATE
-    return min(highest, max(ADAPTER_RATE_MIN, rate))
-
-
-def rank_factor(lora: LoraSpec) -> float:
-    """Return the factor on an adapter's rate. At one scale, a step moves the weights further if the rank is higher."""
-    return min(RANK_FACTOR_MAX, sqrt(LoraSpec.rank / lora.rank))
-
-
-def rate_factor(token_factor: float) -> float:
-    """Return the factor on one machine's rate, for a fleet that trains this many times as long."""
-    return 1 / sqrt(token_factor)
-
-
-def wide_step_factor(rules: RunRules, shape: FleetShape, interval: int) -> float:
-    """Return the factor on the rate that data-parallel training would take for the fleet's wider step.
-
-    Only Muon from scratch bears it. Otherwise, `outer_momentum` alone lengthens the fewer steps. Over a long interval
-    each learner trains by itself, and bears only the rate that suits its own step.
+    `shape` is that of the `working` learners that train now.
     """
-    if not _pretrains_with_muon(rules):
-        return 1.0
-    own_widening = max(1.0, shape.widening / sum(shape.speeds))
-    highest = sqrt(own_widening) * max(1.0, OWN_RATE_STEPS / interval)
-    return min(highest, sqrt(min(max(1.0, shape.widening), GAIN_LEARNERS_MAX)))
+    stride = 1 + len(candidates) // COUNTS_MAX
+    counts = (*range(1, len(candidates), stride), len(candidates))
+    shapes = {count: shape.with_speeds(candidates[:count]) for count in counts}
+    allowed = [count for count, each in shapes.items() if count == 1 or each.token_factor <= FACTOR_MAX]
+    best = min(allowed, key=lambda count: shapes[count].duration)
+    keeps_quality = REST_GAIN * shape.token_factor <= FACTOR_MAX
+    is_good_enough = keeps_quality and shapes[best].duration > REST_GAIN * shape.duration
+    return working if is_good_enough else best
 
 
-def _pretrains_with_muon(rules: RunRules) -> bool:
-    return rules.is_from_scratch and rules.inner.optimizer == "muon"
-
-
-def outer_momentum(rules: RunRules, learners: float, plan: FleetPlan, timing: MergeTiming = ON_TIME) -> float:
-    """Return the `mu` that lengthens the mean delta by up to the square root of the learners.
+def outer_momentum(learners: float, rules: RunRules, plan: FleetPlan, timing: MergeTiming) -> float:
+    """Return the `mu` that lengthens the mean delta by the square root of the learners.
 
     The inner optimizer divides by the noise of a learner's own gradients, which is that much larger than one
-    machine's. It takes less where Muon's own momentum still carries the last interval's direction, and where learners
-    have little time to correct an update before they are sampled again.
+    machine's. It takes less where learners have little time to correct an update before they are sampled again.
     """
-    mu = 1 - 1 / sqrt(min(learners, GAIN_LEARNERS_MAX))
-    interval = _interval(rules, plan)
-    if _pretrains_with_muon(rules):
-        mu *= interval / (interval + HALF_MOMENTUM_STEPS)
-    return mu * (1 - _excess_delay(timing, interval, plan) / (1 - ROUND_SHARE_MAX))
+    excess = _excess_delay(timing, interval_of(rules, plan), plan)
+    return (1 - 1 / sqrt(learners)) * (1 - excess / (1 - ROUND_SHARE_MAX))

@@ -64,6 +64,8 @@ class Job:
     downs: tuple[CodecSpec, ...]
     """The codecs to choose from: the manifest's, and `PLANNED_CODEC` if the run allows it."""
     sparse_costs: SparseCosts = USUAL_SPARSE_COSTS
+    load_max: float = LOAD_MAX
+    """The largest part of the time for which a link should be busy."""
     is_interval_fixed: bool = False
     lets_learners_thin: bool = False
     """Whether slow uplinks are left to the learners' own choice of codec."""
@@ -92,6 +94,11 @@ class Schedule(NamedTuple):
     cost: float
     """The dense interval that would end at the same loss."""
 
+    @classmethod
+    def unmeasured(cls, steps: int, *, is_sparse_up: bool = False, is_sparse_down: bool = False) -> Schedule:
+        """Return a schedule that no measurement of the links has decided."""
+        return cls(steps, None, False, is_sparse_up, is_sparse_down, cost=steps)
+
 
 class _Need(NamedTuple):
     sweep_s: float
@@ -113,8 +120,8 @@ def schedule_with(job: Job, links: FleetLinks, up: CodecSpec, down: CodecSpec) -
     download = links.download(job.num_bytes(down))
     round_s = ROUND_TRIPS * links.round_trip_s + (upload.seconds + job.merge_s + download.seconds) / job.num_fragments
     loads = [
-        _Need(upload.seconds / LOAD_MAX, "uplinks", upload.is_at_servers),
-        _Need(download.seconds / LOAD_MAX, "downlinks", download.is_at_servers),
+        _Need(upload.seconds / job.load_max, "uplinks", upload.is_at_servers),
+        _Need(download.seconds / job.load_max, "downlinks", download.is_at_servers),
         _Need(job.merge_s / LOAD_MAX, "merging", True),
     ]
     overhead = _Need(min(overhead_s(job) / OVERHEAD_MAX, job.overhead_steps_max * job.step_s), "overhead")

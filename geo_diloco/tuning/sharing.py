@@ -5,11 +5,12 @@ The syncer applies them to its learners, and `init` to the fleets for which it e
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import replace
 from math import inf
 
 from geo_diloco.manifest import AdaptiveSpec, PeerId, RunRules
-from geo_diloco.protocol.plan import FleetPlan
+from geo_diloco.protocol.plan import FleetPlan, OwnBatch
 
 TOKENS_PER_PARAMETER = 20
 """The usual budget of a run from scratch."""
@@ -19,7 +20,7 @@ MERGES_ENOUGH = 24
 """A short fine-tune gains little from merging each fragment more often than this."""
 INTERVAL_MIN = 4
 GAIN_LEARNERS_MAX = 8
-"""The learning rate and the momentum follow the number of learners up to this many."""
+"""The rates and the momenta follow the number of learners up to this many, except in a run from scratch."""
 TOLERANCE = 1.5
 """The factor by which a learner's ideal batch size must differ from the planned one, if the fleet has not changed."""
 
@@ -52,23 +53,6 @@ def total_steps(rules: RunRules) -> float:
     return own_budget(rules) / rules.tokens_per_step if has_budget else float("inf")
 
 
-def is_shared(rules: RunRules, learners: float) -> bool:
-    """Return whether the step and the rates are fitted to this many learners.
-
-    One learner of a script run counts too, because only merges show that run's progress and metric. A run that
-    adapts only to its links keeps its step and rates.
-    """
-    if rules.script is not None:
-        return True
-    is_links_only = rules.adaptive is not None and rules.adaptive.is_links_only
-    return learners > 1 and not is_links_only
-
-
-def is_short(rules: RunRules, learners: float) -> bool:
-    """Return whether the learners share a budget that gives each of them too few full steps."""
-    return is_shared(rules, learners) and total_steps(rules) < STEPS_ENOUGH * learners
-
-
 def split_step(
     rules: RunRules, speeds: Mapping[PeerId, float], full_size: int, earlier: Callable[[PeerId], int] | None
 ) -> dict[PeerId, int]:
@@ -88,15 +72,10 @@ def _step_share(rules: RunRules, speed_share: float) -> float:
     return min(1.0, speed_share * max(1.0, total_steps(rules) / STEPS_ENOUGH))
 
 
-def kept_steps(rules: RunRules, plan: FleetPlan, learners: int) -> float:
-    """Return each learner's steps as a fraction of those that one learner would take."""
-    if rules.adaptive is None or rules.adaptive.batch_size is None:
-        return 1 / learners
-    if rules.keeps_quality and plan.step_samples:
-        tokens = plan.step_samples * learners + sum(each - plan.step_samples for each in plan.own_tokens.values())
-        return rules.tokens_per_step / max(1, tokens)
-    sequences = plan.batch_size * learners + sum(each.batch_size - plan.batch_size for each in plan.own_batches)
-    return rules.adaptive.batch_size / max(1, sequences)
+def with_resting(plan: FleetPlan, resting: Collection[PeerId]) -> FleetPlan:
+    """Return the plan in which exactly these learners rest. One whose rest ends takes the usual step."""
+    working = (each for each in plan.own_batches if each.batch_size and each.peer not in resting)
+    return replace(plan, own_batches=(*working, *(OwnBatch(peer, 0) for peer in sorted(resting))))
 
 
 def first_beta(beta: float, learners: float) -> float:

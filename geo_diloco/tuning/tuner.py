@@ -12,22 +12,20 @@ from dataclasses import replace
 from math import inf
 from statistics import fmean, median_high, median_low
 
-from geo_diloco.manifest import MonoMs, PeerId, RunRules, StopSpec, Term
+from geo_diloco.manifest import MonoMs, PeerId, RunRules, Term
 from geo_diloco.protocol.events import PlanProposed
 from geo_diloco.protocol.peer import PeerMachine
-from geo_diloco.protocol.plan import SAMPLES_MAX, FleetPlan, rules_with_plan
+from geo_diloco.protocol.plan import FleetPlan, rules_with_plan
 from geo_diloco.protocol.syncer.fleet import FleetView, LearnerView
 from geo_diloco.protocol.syncer.pacing import SWEEP_COMMITS_MIN
-from geo_diloco.tuning.budget import BudgetKeeper
-from geo_diloco.tuning.fitting import fitted, job_of, with_resting, with_schedule
+from geo_diloco.tuning.budget import SETTLE_MS
+from geo_diloco.tuning.kind import RunKind
+from geo_diloco.tuning.kinds import kind_of
 from geo_diloco.tuning.links import FleetLinks
 from geo_diloco.tuning.schedule import Job, Schedule, best_schedule, schedule_with
-from geo_diloco.tuning.scripts import is_settling
-from geo_diloco.tuning.sharing import TOKENS_PER_PARAMETER, TOLERANCE, is_short, manifest_plan
+from geo_diloco.tuning.sharing import manifest_plan, with_resting
 
 REVIEW_MS = 500
-SETTLE_MS = 5_000
-"""For how long a step must be out of date before one that is not for a larger fleet replaces it."""
 SPEED_FACTOR = 4
 """A learner's speed counts for at most this many times the median's."""
 SPEED_SMOOTHING = 0.1
@@ -41,10 +39,6 @@ SHORTEN_BELOW = 0.7
 """The interval changes only if the wanted one is outside these multiples of it."""
 CODEC_GAIN = 0.9
 """The codecs change only if that lowers the schedule's cost to this fraction."""
-FIRST_INTERVAL_FACTOR = 2
-"""A fine-tune's interval is this many times the preferred one until its links are measured."""
-GROWTH_MAX = 2
-"""After the first sweep, the interval of a run that keeps its quality grows by at most this factor in each."""
 PATIENCE_MAX = 64
 """The most sweeps for which more traffic must be wanted. The number doubles whenever such a change had to be undone."""
 
@@ -79,6 +73,14 @@ class Tuner:
         is_new = plan != _current(fleet) or (fleet.plan is not None and proposal.is_at_servers != fleet.is_at_servers)
         return proposal if is_new else None
 
+    def take_rate_note(self) -> str:
+        """Return why the last proposal begins to move the learning rate, or "" if there is nothing new to tell."""
+        if self._term is None:
+            return ""
+        note = self._term.keeper.rate_note
+        self._term.keeper.rate_note = ""
+        return note
+
 
 class _TermTuner:
     """Remembers the measurements and the pending changes of one term."""
@@ -97,35 +99,35 @@ class _TermTuner:
         self._patience = _Patience()
         self._sweep = 0
         self._interval_max = inf
-        self._budget = BudgetKeeper(_with_horizon(fleet), MonoMs(self._settled_at))
+        kind = kind_of(fleet.rules)
+        self.keeper = kind.keeper(kind.with_horizon(fleet), MonoMs(self._settled_at))
 
     @property
     def num_learners(self) -> int:
         return len(self._planned_for)
 
     def plan(self, fleet: FleetView, now: MonoMs) -> FleetPlan:
-        fleet = _with_horizon(fleet)
+        fleet = kind_of(fleet.rules).with_horizon(fleet)
         current = _current(fleet)
         rules = fleet.rules
+        kind = kind_of(rules)
         learners = [each for each in fleet.learners if each.is_expected]
-        if (sized := _with_workload(current, fleet)) != current:
-            return _with_first_interval(sized, rules_with_plan(rules, sized), fleet, max(1, len(learners)))
-        self._budget.count_overdue(fleet)
+        if (sized := kind.with_workload(current, fleet)) != current:
+            return _with_first_interval(sized, kind_of(rules_with_plan(rules, sized)), fleet, max(1, len(learners)))
+        self.keeper.observe(fleet)
         if not learners or rules.adaptive is None:
             return with_resting(current, ())
-        if is_settling(rules, fleet.progress, fleet.unmerged_tokens, len(learners)):
-            return replace(current, mu=0.0) if current.mu else current
-        if rules.keeps_quality and self._awaits_return(fleet, learners, now):
+        if (last := kind.last_plan(current, fleet, len(learners))) is not None:
+            return last
+        if kind.awaits_return and self._awaits_return(fleet, learners, now):
             return current
         told_to_rest = current.resting
         resting = [each for each in fleet.learners if each.peer in told_to_rest and not each.is_expected]
         speeds = self._measure_speeds(learners, resting)
-        plan = self._fitted(current, fleet, learners, {each.peer: speeds[each.peer] for each in learners}, now)
-        if not rules.keeps_quality:
-            return plan
-        recent = list(self._step_tokens)[-RECENT_STEP_SAMPLES:] or [_planned_tokens(rules, plan)]
+        plan = self._fitted(kind, fleet, learners, {each.peer: speeds[each.peer] for each in learners}, now)
+        recent = list(self._step_tokens)[-RECENT_STEP_SAMPLES:] or [kind.planned_tokens(plan)]
         step_tokens = min(recent)  # learners time a few larger steps
-        return self._budget.plan(plan, fleet, speeds, step_tokens, now)
+        return self.keeper.plan(plan, fleet, speeds, step_tokens, now)
 
     def _awaits_return(self, fleet: FleetView, learners: Sequence[LearnerView], now: MonoMs) -> bool:
         """Keep the plan for a lease if half of its learners vanish at once, as when the syncer's machine has slept.
@@ -142,23 +144,23 @@ class _TermTuner:
 
     def _fitted(
         self,
-        current: FleetPlan,
+        kind: RunKind,
         fleet: FleetView,
         learners: Sequence[LearnerView],
         speeds: Mapping[PeerId, float],
         now: MonoMs,
     ) -> FleetPlan:
         """Return the plan with the learners' steps, and with the schedule that their links carry."""
-        rules = fleet.rules
-        self._step_tokens.append(median_low(each.step_tokens or _planned_tokens(rules, current) for each in learners))
-        wanted = fitted(rules, speeds, current, is_sticky=speeds.keys() == self._planned_for, timing=fleet.timing)
-        if self._is_step_due(wanted, fleet, len(learners), now):
+        current = _current(fleet)
+        self._step_tokens.append(median_low(each.step_tokens or kind.planned_tokens(current) for each in learners))
+        wanted = kind.fitted(speeds, current, is_sticky=speeds.keys() == self._planned_for, timing=fleet.timing)
+        if self._is_step_due(kind, wanted, fleet, len(learners), now):
             self._planned_for = frozenset(speeds)
             self._step_tokens.clear()
-            return _with_first_interval(wanted, rules, fleet, len(learners))
+            return _with_first_interval(wanted, kind, fleet, len(learners))
         if wanted == current:
             self._planned_for = frozenset(speeds)
-        return self._with_schedule(current, fleet, learners)
+        return self._with_schedule(kind, current, fleet, learners)
 
     def _measure_speeds(self, learners: Sequence[LearnerView], resting: Sequence[LearnerView]) -> dict[PeerId, float]:
         """Return each learner's speed as a multiple of the median. It is 1 until the learner has delivered work."""
@@ -176,7 +178,7 @@ class _TermTuner:
             for each in (*learners, *resting)
         }
 
-    def _is_step_due(self, wanted: FleetPlan, fleet: FleetView, num_learners: int, now: MonoMs) -> bool:
+    def _is_step_due(self, kind: RunKind, wanted: FleetPlan, fleet: FleetView, num_learners: int, now: MonoMs) -> bool:
         current = _current(fleet)
         if wanted == current:
             self._outdated_since = None
@@ -184,22 +186,21 @@ class _TermTuner:
         if self._outdated_since is None:
             self._outdated_since = now
         knows_fleet = bool(self._planned_for) or fleet.plan is None
-        has_grown = knows_fleet and num_learners > len(self._planned_for)
-        if not knows_fleet and fleet.rules.script is not None:  # the momentum shows how many learners the plan is for
-            has_grown = (wanted.mu or 0.0) > (current.mu or 0.0)
+        has_grown = num_learners > len(self._planned_for) if knows_fleet else kind.is_for_more(wanted, current)
         has_settled = now >= max(self._settled_at, self._outdated_since + SETTLE_MS)
         if has_grown or has_settled:
             self._outdated_since = None
         return has_grown or has_settled
 
-    def _with_schedule(self, plan: FleetPlan, fleet: FleetView, learners: Sequence[LearnerView]) -> FleetPlan:
+    def _with_schedule(
+        self, kind: RunKind, plan: FleetPlan, fleet: FleetView, learners: Sequence[LearnerView]
+    ) -> FleetPlan:
         links = _links(fleet, learners)
         if not fleet.pace_us or links is None:
             return plan
-        job = job_of(
-            fleet.rules,
+        job = kind.job(
             plan,
-            learners=len(learners),
+            learners=self.keeper.learners(len(learners)),
             num_elements=fleet.num_elements,
             step_s=fleet.pace_us / 1e6,
             step_tokens=round(fmean(self._step_tokens)),
@@ -209,9 +210,8 @@ class _TermTuner:
         job = replace(job, merge_s=fleet.merge_ms / 1000 * job.num_fragments / fleet.num_servers)
         sweeps = fleet.num_commits / max(SWEEP_COMMITS_MIN, job.num_fragments)
         wanted = _steady_choice(job, links, plan)
-        if fleet.rules.keeps_quality:
-            wanted = self._with_bounded_growth(wanted, plan, sweeps)
-        planned = with_schedule(plan, wanted, fleet.rules)
+        wanted = self._with_bounded_growth(wanted, kind.growth_max * plan.interval_steps, sweeps)
+        planned = kind.with_schedule(plan, wanted)
         is_sparser = planned.is_sparse_up > plan.is_sparse_up or planned.is_sparse_down > plan.is_sparse_down
         is_denser = planned.is_sparse_up < plan.is_sparse_up or planned.is_sparse_down < plan.is_sparse_down
         is_longer = planned.interval_steps > LENGTHEN_ABOVE * plan.interval_steps
@@ -229,11 +229,11 @@ class _TermTuner:
         self.is_at_servers = wanted.is_at_servers
         return planned
 
-    def _with_bounded_growth(self, wanted: Schedule, plan: FleetPlan, sweeps: float) -> Schedule:
+    def _with_bounded_growth(self, wanted: Schedule, next_max: float, sweeps: float) -> Schedule:
         """Let one stalled transfer cost few merges. The first sweep may show any rate."""
         if int(sweeps) != self._sweep:
             self._sweep = int(sweeps)
-            self._interval_max = GROWTH_MAX * plan.interval_steps
+            self._interval_max = next_max
         if wanted.interval_steps <= self._interval_max:
             return wanted
         return wanted._replace(interval_steps=round(self._interval_max))
@@ -266,25 +266,12 @@ class _Patience:
         self._has_raised = False
 
 
-def _with_horizon(fleet: FleetView) -> FleetView:
-    """Give a run without an end the usual budget to plan for. Its cooldown or extension then changes no plan."""
-    if not fleet.rules.is_open_ended:
-        return fleet
-    stop = StopSpec(tokens=TOKENS_PER_PARAMETER * fleet.num_elements)
-    return replace(fleet, rules=replace(fleet.rules, stop=stop), progress=0.0)
-
-
 def _lease_ms(rules: RunRules) -> int:
     return round(1000 * rules.election.lease_seconds)
 
 
 def _current(fleet: FleetView) -> FleetPlan:
     return fleet.plan or manifest_plan(fleet.rules)
-
-
-def _planned_tokens(rules: RunRules, plan: FleetPlan) -> int:
-    """Return what the usual learner's step is taken to hold until it has reported one."""
-    return plan.step_samples if rules.keeps_quality and plan.step_samples else rules.tokens_per_step
 
 
 def _links(fleet: FleetView, learners: Sequence[LearnerView]) -> FleetLinks | None:
@@ -309,47 +296,10 @@ def _steady_choice(job: Job, links: FleetLinks, plan: FleetPlan) -> Schedule:
     return best if best.cost <= CODEC_GAIN * kept.cost else kept
 
 
-def _with_first_interval(plan: FleetPlan, rules: RunRules, fleet: FleetView, learners: int) -> FleetPlan:
-    """Shorten the interval before the links are measured, since a first sweep may take much of a short run.
-
-    A fine-tune's fleet begins with little traffic. Dense deltas on slow links would still be on their way after many
-    rounds, which only a learner beside the syncer would then take part in.
-    """
+def _with_first_interval(plan: FleetPlan, kind: RunKind, fleet: FleetView, learners: int) -> FleetPlan:
+    """Give the plan the kind's first schedule, unless the links have been measured."""
     is_measured = fleet.num_commits or any(each.upload_bytes_per_s for each in fleet.learners)
-    if is_measured or rules.adaptive is None:
+    if is_measured or kind.rules.adaptive is None:
         return plan
-    job = job_of(rules, plan, learners=learners, num_elements=fleet.num_elements, step_s=1.0, step_tokens=0)
-    is_fine_tune = rules.keeps_quality and not rules.is_from_scratch
-    is_careful = is_fine_tune and learners > 1 and is_short(rules, learners)
-    steps = FIRST_INTERVAL_FACTOR * job.preferred_steps if is_careful else job.preferred_steps
-    first = Schedule(
-        interval_steps=steps,
-        limit=None,
-        is_at_servers=False,
-        is_sparse_up=is_careful and len(job.ups) > 1,
-        is_sparse_down=is_careful and len(job.downs) > 1,
-        cost=steps,
-    )
-    return with_schedule(plan, first, rules)
-
-
-def _with_workload(plan: FleetPlan, fleet: FleetView) -> FleetPlan:
-    """Give a script run's plan the median budget and step size of the learners.
-
-    Once training has begun the budget never shrinks, and after the first commit only a majority can raise it.
-    """
-    rules = fleet.rules
-    if rules.script is None:
-        return plan
-    steps = ((each.workload and each.workload.step_samples) or each.step_tokens for each in fleet.learners)
-    sizes = [size for size in steps if size]
-    if sizes and not plan.step_samples / TOLERANCE <= median_low(sizes) <= plan.step_samples * TOLERANCE:
-        plan = replace(plan, step_samples=min(median_low(sizes), SAMPLES_MAX))
-    declared = (each.workload.budget(rules.script.epochs) for each in fleet.learners if each.workload is not None)
-    budgets = [budget for budget in declared if budget]
-    is_set_by_owner = rules.stop.tokens != plan.budget
-    if not budgets or is_set_by_owner:
-        return plan
-    if fleet.num_commits and plan.budget:
-        return replace(plan, budget=max(plan.budget, median_low(budgets)))
-    return replace(plan, budget=max(plan.budget if fleet.has_begun else 0, median_high(budgets)))
+    job = kind.job(plan, learners=learners, num_elements=fleet.num_elements, step_s=1.0, step_tokens=0)
+    return kind.with_schedule(plan, kind.first_schedule(job, learners))

@@ -1,5 +1,6 @@
 """A fleet of learners that follow a tuner's plans, without a run."""
 
+from dataclasses import replace
 from types import SimpleNamespace
 
 from geo_diloco.config import manifest_from_toml
@@ -10,6 +11,9 @@ from geo_diloco.tuning.tuner import REVIEW_MS, _TermTuner
 
 BUDGET = 200 * 1024
 RATE = 0.001
+PRETRAINING_RATE = 0.002
+PARAMETERS = 10**7
+FAST = 10**9
 TEXT = f"""
 model = {{ factory = "a:b" }}
 data = {{ batch_size = 2, sequence_length = 512 }}
@@ -112,3 +116,55 @@ class Fleet:
         self.latest_commits += (SimpleNamespace(participants=[delta] * len(self.speeds)),) * 4
         self.commits += 4
         self.review(3)
+
+
+def pretraining_rules(steps=10_000, optimizer="muon", *, is_exact=True):
+    text = f"""
+    model = {{ pretrained = "some/model", from_scratch = true }}
+    data = {{ batch_size = 8, sequence_length = 128 }}
+    inner = {{ optimizer = "{optimizer}", learning_rate = {PRETRAINING_RATE}, warmup_steps = 100 }}
+    sync = {{ num_fragments = 4, interval_steps = 96 }}
+    outer = {{ eta = 1.0, mu = 0.0 }}
+    stop = {{ tokens = {1024 * steps} }}
+    [adaptive]
+    batch_size = 8
+    learning_rate = {PRETRAINING_RATE}
+    warmup_steps = 100
+    interval_steps = 96
+    merge = "rda"
+    eta = 1.0
+    mu = 0.0
+    codec_up = "int4"
+    codec_down = "int4"
+    """
+    return manifest_from_toml(text if is_exact else f"{text}tokens = {1024 * steps}").rules()
+
+
+class Sites(Fleet):
+    """Learners with these numbers of ranks, which never split their step. Each uploads `bytes_per_s`."""
+
+    def __init__(self, ranks, rules, *, step_s=5.0, bytes_per_s=FAST, down_factor=1):
+        self.step_s = step_s
+        self.bytes_per_s = bytes_per_s
+        self.down_factor = down_factor
+        super().__init__(ranks, rules)
+        self.train()
+
+    def view(self):
+        view = replace(super().view(), num_elements=PARAMETERS)
+        if not self.commits:
+            return view
+        rates = {"upload_bytes_per_s": self.bytes_per_s, "download_bytes_per_s": self.down_factor * self.bytes_per_s}
+        learners = [replace(each, step_tokens=1024 * self.speeds[int(each.peer)], **rates) for each in view.learners]
+        return replace(view, learners=tuple(learners), pace_us=round(1e6 * self.step_s))
+
+    def work(self, tokens, sweeps=10):
+        """Train so many tokens, and return the rules at each review."""
+        history = []
+        for _ in range(4 * sweeps):
+            self.commits += 1
+            self.merged += tokens // (4 * sweeps)
+            self.now += 2 * REVIEW_MS
+            self.review(1)
+            history.append(self.rules)
+        return history

@@ -307,6 +307,9 @@ class ListeningNode(Node):
             await driver.wait_until(lambda: tuner.is_due(driver.now()))
             if (proposal := tuner.review(driver.now())) is not None:
                 driver.feed(proposal)
+            if note := tuner.take_rate_note():
+                hold = "geo-diloco amend RUN_DIR --set learning_rate=RATE"
+                self.ctx.log.note("plan", f"{note}. The owner can hold it still with `{hold}`")
 
     async def _report_moving_bytes(self) -> None:
         """Keep the closing rounds waiting while transfers make progress."""

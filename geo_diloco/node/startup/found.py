@@ -28,7 +28,17 @@ from geo_diloco.config import (
     manifest_from_bytes,
 )
 from geo_diloco.errors import BlobError, ConfigError, DigestMismatch, LayoutError, RunDirError
-from geo_diloco.manifest import BUDGET_ASSET, BranchId, Digest, FragmentId, PeerId, RunId, RunManifest, Version
+from geo_diloco.manifest import (
+    BUDGET_ASSET,
+    USUAL_FLEET_ASSET,
+    BranchId,
+    Digest,
+    FragmentId,
+    PeerId,
+    RunId,
+    RunManifest,
+    Version,
+)
 from geo_diloco.node.addresses.invites import lan_addresses, reachable_maddrs, shareable
 from geo_diloco.node.addresses.settings import bootstraps_of, relays_of
 from geo_diloco.node.context import NodeContext
@@ -182,7 +192,7 @@ def _complete_manifest(
         allocated = 0 if in_files else sum(each.nbytes for each in model.parameters() if is_held(each))
         check_resources(manifest, layout, "syncer", config, run_dir.root, allocated_bytes=allocated)
         manifest = prepare_corpus(manifest, store, config.data_dir, log, model if runs_model else None, journals)
-    manifest = _store_adaptive_budget(manifest, store.root)
+    manifest = _store_plan_marks(manifest, store.root)
     owner = Identity.load_or_create(run_dir.key)
     manifest = replace(manifest, assets=store.register(), founder=owner.peer_id, nonce=secrets.token_hex(16))
     token = derive_token(owner, manifest.nonce, 0)
@@ -192,13 +202,18 @@ def _complete_manifest(
     return manifest, model, layout, allocated
 
 
-def _store_adaptive_budget(manifest: RunManifest, assets: Path) -> RunManifest:
-    """Replace `adaptive.tokens` by `BUDGET_ASSET`, or drop it if the owner has fixed the budget."""
+def _store_plan_marks(manifest: RunManifest, assets: Path) -> RunManifest:
+    """Write the assets that tell the syncer how to plan. `BUDGET_ASSET` takes the place of `adaptive.tokens`."""
     if manifest.adaptive is None:
         return manifest
+    marks: dict[str, bytes] = {}
     if has_adaptive_budget(manifest.rules()):
-        (assets / BUDGET_ASSET).parent.mkdir(exist_ok=True)
-        (assets / BUDGET_ASSET).write_bytes(b"stop.tokens is one machine's budget, which a fleet lengthens.\n")
+        marks[BUDGET_ASSET] = b"stop.tokens is one machine's budget, which a fleet lengthens.\n"
+    if manifest.rules().is_from_scratch:
+        marks[USUAL_FLEET_ASSET] = b"The plan is for the learners that usually train.\n"
+    for name, text in marks.items():
+        (assets / name).parent.mkdir(exist_ok=True)
+        (assets / name).write_bytes(text)
     return replace(manifest, adaptive=replace(manifest.adaptive, tokens=None))
 
 

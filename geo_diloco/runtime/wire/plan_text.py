@@ -9,8 +9,11 @@ from typing import Any
 from geo_diloco.manifest import RunRules
 from geo_diloco.protocol.plan import FleetPlan, IntervalLimit, has_adaptive_budget
 from geo_diloco.protocol.status import LearnerStatus, PeerStatus
-from geo_diloco.tuning.quality import FITTED_MERGES_MIN, FleetShape, shape_of
-from geo_diloco.tuning.sharing import TOLERANCE, is_short, own_budget
+from geo_diloco.tuning.fitting import QualityRun
+from geo_diloco.tuning.kinds import kind_of
+from geo_diloco.tuning.quality import FleetSize
+from geo_diloco.tuning.sharing import TOLERANCE, own_budget
+from geo_diloco.tuning.worth import Worth, used_share, worth_of
 
 _LIMITS: dict[IntervalLimit, str] = {
     "manifest": "",
@@ -23,9 +26,10 @@ _LIMITS: dict[IntervalLimit, str] = {
     "overload": ", because rounds were late",
 }
 _SERVER_LIMITS: dict[IntervalLimit, str] = {
-    "uplinks": ", as often as the syncer's downlink allows",
-    "downlinks": ", as often as the syncer's uplink allows",
+    "uplinks": ", as often as the learners' uplinks or the syncer's downlink allow",
+    "downlinks": ", as often as the learners' downlinks or the syncer's uplink allow",
 }
+"""Equally slow learners may share the syncer's link, or have equal links or limits of their own."""
 
 
 def plan_fields(status: PeerStatus) -> dict[str, Any] | None:
@@ -46,23 +50,27 @@ def plan_fields(status: PeerStatus) -> dict[str, Any] | None:
     legs = {"contributions": plan.is_sparse_up, "updates": plan.is_sparse_down}
     if thinned := [leg for leg, is_sparse in legs.items() if is_sparse]:
         text += f". The links are slow, so {' and '.join(thinned)} are sparse"
-    is_saturated = is_split_fully and is_short(rules, len(learners))
+    kind = kind_of(rules)
+    is_saturated = is_split_fully and kind.is_short(len(learners))
     if is_saturated:
         text += ". Steps cannot get smaller, so more learners would finish sooner, but at a higher loss"
     budget = own_budget(rules) if has_adaptive_budget(rules) else 0
     if 0 < budget < rules.stop.tokens:
         text += f". To keep the quality, the run trains {rules.stop.tokens / budget:.2f} times one machine's tokens"
-    shape = _shape(rules, plan, learners)
-    if worth := _worth_text(rules, shape):
-        text += f". {worth[0].upper()}{worth[1:]}"
+    if sentence := worth_text(status):
+        text += f". {sentence[0].upper()}{sentence[1:]}"
     if plan.resting:
         text += f". {len(plan.resting)} learner(s) rest, since they would not bring the end nearer"
+    size = _size(status, _working(status))
+    token_factor = kind.shape(plan, size).token_factor if size and isinstance(kind, QualityRun) else 1.0
+    worth = _worth(status)
     return {
         "batch_size": None if full_size is None else plan.batch_size,
         "interval_limit": limit,
         "is_saturated": is_saturated or bool(plan.resting),
         "text": text,
-        "token_factor": 1.0 if shape is None else round(shape.token_factor, 3),
+        "token_factor": round(token_factor, 3),
+        "worth": None if worth is None else round(worth.machines, 1),
         "own_budget": budget,
         "resting": sorted(plan.resting),
     }
@@ -70,27 +78,25 @@ def plan_fields(status: PeerStatus) -> dict[str, Any] | None:
 
 def worth_text(status: PeerStatus) -> str:
     """Say what the learners of a run from scratch are worth. Empty unless the syncer has measured several."""
-    learners = [each for each in status.learners if each.connected]
-    return "" if status.plan is None else _worth_text(status.rules, _shape(status.rules, status.plan, learners))
-
-
-def speed_up_text(speed_up: float, merges: float, *, beside: str) -> str:
-    """Say how much sooner a fleet trains from scratch, and if the estimate cannot be relied on."""
-    sooner = f"{speed_up:.1f} times as soon as {beside}"
-    if merges >= FITTED_MERGES_MIN:
-        return f"reach a given loss about {sooner}"
-    return f"reach a given loss at most {sooner}, and may gain far less with under {FITTED_MERGES_MIN} merges"
-
-
-def _worth_text(rules: RunRules, shape: FleetShape | None) -> str:
-    if shape is None or len(shape.speeds) < 2 or not rules.is_from_scratch:
+    worth = _worth(status)
+    if worth is None:
         return ""
-    count = len(shape.speeds)
-    speed_up = count / shape.token_factor
-    worth = f"the {count} learners {speed_up_text(speed_up, shape.merges, beside='an average one')}"
-    if has_adaptive_budget(rules) or shape.merges < FITTED_MERGES_MIN:
-        return worth
-    return f"{worth}, and learn as much from the budget as one would from {1 / shape.token_factor:.0%} of it"
+    return f"the {len(_working(status))} learners {speed_up_text(worth)}"
+
+
+def speed_up_text(worth: Worth) -> str:
+    """Say how much faster a fleet trains from scratch than one machine, and how far that can be relied on."""
+    text = f"train the model about {worth.machines:.1f} times as fast as an average one of them alone"
+    return f"{text} (an extrapolation: we have not measured {worth.unmeasured})" if worth.unmeasured else text
+
+
+def _worth(status: PeerStatus) -> Worth | None:
+    working = _working(status)
+    size = _size(status, working)
+    if status.plan is None or size is None or len(working) < 2 or not status.rules.is_from_scratch:
+        return None
+    used = used_share([(each.step_tokens, each.step_time_us / 1e6) for each in working])
+    return worth_of(status.rules, status.plan, size, learners=used * len(working), num_elements=status.num_elements)
 
 
 def _step_text(rules: RunRules, plan: FleetPlan, learners: Sequence[LearnerStatus]) -> tuple[str, bool]:
@@ -119,15 +125,18 @@ def _step_text(rules: RunRules, plan: FleetPlan, learners: Sequence[LearnerStatu
     return step, is_split_fully
 
 
-def _shape(rules: RunRules, plan: FleetPlan, learners: Sequence[LearnerStatus]) -> FleetShape | None:
-    resting = plan.resting
-    working = [each for each in learners if each.step_tokens and each.step_time_us and each.peer not in resting]
-    if not (rules.keeps_quality and rules.stop.tokens and working):
+def _working(status: PeerStatus) -> list[LearnerStatus]:
+    resting = status.plan.resting if status.plan else ()
+    measured = (each for each in status.learners if each.connected and each.step_tokens and each.step_time_us)
+    return [each for each in measured if each.peer not in resting]
+
+
+def _size(status: PeerStatus, working: Sequence[LearnerStatus]) -> FleetSize | None:
+    if not (status.rules.stop.tokens and working):
         return None
     rates = [each.step_tokens / each.step_time_us for each in working]
     usual = median_low(rates)
-    step_tokens = median_low(each.step_tokens for each in working)
-    return shape_of(rules, plan, [rate / usual for rate in rates], step_tokens)
+    return FleetSize.of([rate / usual for rate in rates], median_low(each.step_tokens for each in working))
 
 
 def _range_text(sizes: list[int]) -> str:

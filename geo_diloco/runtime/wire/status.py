@@ -27,6 +27,7 @@ from geo_diloco.protocol.chain.series import CurveRow, loss_curve
 from geo_diloco.protocol.events import Contributor
 from geo_diloco.protocol.learner.uplink import codec_text
 from geo_diloco.protocol.metrics import METRICS_MAX, NAME_CHARACTERS_MAX, selected_metric, signed
+from geo_diloco.protocol.plan import has_adaptive_budget
 from geo_diloco.protocol.reasons import Text, Why, code_of
 from geo_diloco.protocol.status import (
     Damage,
@@ -193,6 +194,7 @@ class ScheduleInfo(_StatusModel):
     quorum: int = 1
     interval_steps: int = 0
     stop_tokens: int = 0
+    is_budget_planned: bool = False  # whether `stop_tokens` follows the fleet
     stop_commits: int = 0
     stop_minutes: float = 0.0
     deadline_s: float | None = None  # on the syncer: what is left of `stop_minutes`; 0 once any limit is reached
@@ -210,6 +212,7 @@ class PlanInfo(_StatusModel):
     is_saturated: bool = False  # on the syncer: whether more learners would add little
     text: str = ""
     token_factor: float = 1.0  # on the syncer: the tokens that the learners need, over one machine's
+    worth: float | None = None  # on the syncer, from scratch: the learners' speed, in average machines that train alone
     own_budget: int = 0  # one machine's tokens, if the plan lengthens that budget
     resting: list[str] = []  # the learners that would not bring the end nearer
 
@@ -730,6 +733,7 @@ def schedule_info(rules: RunRules, deadline_ms: int | None = None) -> ScheduleIn
         quorum=rules.sync.quorum,
         interval_steps=rules.sync.interval_steps,
         stop_tokens=rules.stop.tokens,
+        is_budget_planned=has_adaptive_budget(rules),
         stop_commits=rules.stop.commits,
         stop_minutes=rules.stop.minutes,
         deadline_s=None if deadline_ms is None else deadline_ms / 1000,

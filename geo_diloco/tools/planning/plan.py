@@ -264,13 +264,14 @@ def _plan_of(recipe: Recipe) -> RunPlan:
 
 
 def _fleet_plan(recipe: Recipe, request: RunRequest) -> RunPlan:
-    """Fit the codecs and the interval to the learners' uplinks, and then to the servers."""
+    """Fit the codecs, the interval and the fragments to the learners' uplinks, and then to the servers."""
     from geo_diloco.training.models.builder import run_layout
-    from geo_diloco.training.planning.capacity import ServerPlan, fit_servers, fit_uplink
+    from geo_diloco.training.planning.capacity import ServerPlan, fit_fragments, fit_servers, fit_uplink
 
     seconds = request.step_seconds or recipe.guess_step_seconds()
     if uplink_mbit := mbit_of(request, "uplink"):
         recipe = fit_uplink(recipe, uplink_mbit, seconds)
+    recipe = fit_fragments(recipe, uplink_mbit or math.inf, seconds)
     link_mbit = mbit_of(request, "syncer_link") or math.inf
     alone = ServerPlan(recipe=recipe, layout=run_layout(recipe.manifest), step_seconds=seconds, link_mbit=link_mbit)
     servers = fit_servers(alone) if request.learners and not alone.is_brief else None

@@ -14,12 +14,14 @@ from dataclasses import dataclass, replace
 from typing import Literal
 
 from geo_diloco.manifest import CodecSpec
+from geo_diloco.manifest.codecs import typical_bits
 from geo_diloco.numerics.fragments import Layout
 from geo_diloco.numerics.fused import ELEMENTS_MIN
+from geo_diloco.protocol.plan import PLANNED_CODEC
 from geo_diloco.training.models.hub import is_public
 from geo_diloco.training.planning.recipe import Recipe
-from geo_diloco.tuning.quality import costs_of
-from geo_diloco.tuning.schedule import LOAD_MAX, shortest_interval
+from geo_diloco.tuning.schedule import LOAD_MAX, USUAL_SPARSE_COSTS, shortest_interval
+from geo_diloco.tuning.sharing import INTERVAL_MIN
 
 SERVERS_MAX = 8
 """The most servers that share the merge."""
@@ -31,7 +33,8 @@ STUDIED_INTERVAL_MAX = 96
 """The longest interval whose loss the quality study has measured."""
 MERGES_MANY = 200
 """A run from scratch may exceed that interval while it still merges each fragment this often."""
-THIN_COST = 1.3
+THIN_COST = 1.3 * USUAL_SPARSE_COSTS.both
+THIN_COST_FROM_SCRATCH = 5.2
 """A manifest's sparse codecs send less than a plan's, and cost as much as an interval that is this much longer."""
 MEASURED_LEARNERS_MAX = 1000
 """The largest fleet that `bench syncer` has measured."""
@@ -183,6 +186,12 @@ def fit_uplink(recipe: Recipe, mbit: float, step_seconds: float) -> Recipe:
     return _best_carried([recipe, recipe.with_sparse_codecs()], busy_s, step_seconds, UPLINK_INTERVAL_MAX)
 
 
+def fit_fragments(recipe: Recipe, uplink_mbit: float, step_seconds: float) -> Recipe:
+    """Choose the fragments for the shortest sweep that a plan can have on this uplink."""
+    bits = recipe.parameters * typical_bits(PLANNED_CODEC.name, PLANNED_CODEC.density)
+    return recipe.with_more_fragments(max(INTERVAL_MIN * step_seconds, bits / (1e6 * uplink_mbit) / LOAD_MAX))
+
+
 def fit_servers(start: ServerPlan) -> ServerPlan:
     """Return the plan with the fewest servers, and the settings with the lowest expected loss that fit them.
 
@@ -217,8 +226,8 @@ def _best_carried(recipes: list[Recipe], busy_s: Callable[[Recipe], float], step
 
     def cost(recipe: Recipe) -> float:
         is_sparse = recipe.manifest.codec_up.name == "sparse"
-        sparse = costs_of(recipe.adaptive_manifest().rules()).sparse
-        return needed(recipe) * (THIN_COST * sparse.both if is_sparse else 1)
+        thin_cost = THIN_COST if recipe.is_fine_tune else THIN_COST_FROM_SCRATCH
+        return needed(recipe) * (thin_cost if is_sparse else 1)
 
     carried = [each for each in recipes if needed(each) <= longest]
     best = min(carried, key=cost) if carried else min(recipes, key=needed)

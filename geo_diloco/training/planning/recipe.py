@@ -53,9 +53,9 @@ from geo_diloco.training.planning.inspection import Inspection, SampledSource, S
 from geo_diloco.training.planning.manifest_text import MUON_RATE_FACTOR, manifest_text
 from geo_diloco.training.planning.scored_rows import has_scored_answers, with_more_held_out, with_more_measured
 from geo_diloco.training.state.muon import hidden_matrices
-from geo_diloco.tuning.fitting import fitted, job_of
-from geo_diloco.tuning.quality import adapter_rate, rank_factor
-from geo_diloco.tuning.schedule import Job
+from geo_diloco.tuning.fine_tunes import adapter_rate, rank_factor
+from geo_diloco.tuning.kinds import kind_of
+from geo_diloco.tuning.schedule import OVERHEAD_MAX, ROUND_OVERHEAD_S, Job
 from geo_diloco.tuning.sharing import STEPS_ENOUGH, TOKENS_PER_PARAMETER, manifest_plan, total_steps
 
 SMALL_PARAMETERS = 10_000_000
@@ -69,6 +69,8 @@ SHORT_RUN_RATE_FACTOR = 5 / 3
 """With Muon, a run of fewer steps starts at a higher rate, which makes up for its decay to zero."""
 FRAGMENT_PARAMETERS = 1_000_000
 """A model gets one fragment for this many trained parameters, because every round has a fixed cost for each learner."""
+SMALL_FRAGMENTS_MAX = 12
+"""A small model gets up to this many if its steps are slow enough."""
 SITE_GPU_FLOPS = 3.5e14
 """What is assumed of a site's GPU, such as an H100. `GPU_FLOPS` is that of a card at home."""
 NODE_GPUS = 8
@@ -228,10 +230,10 @@ class Recipe:
         """Return what equal learners ask of the links, and their plan. Its `step_samples` are a step's tokens."""
         rules = self.adaptive_manifest().rules()
         speeds = {PeerId(str(number)): 1.0 for number in range(learners)}
-        plan = fitted(rules, speeds, manifest_plan(rules), is_sticky=False)
+        kind = kind_of(rules)
+        plan = kind.fitted(speeds, manifest_plan(rules), is_sticky=False)
         plan = replace(plan, step_samples=max(self.smallest_step, plan.step_samples or rules.tokens_per_step))
-        job = job_of(
-            rules,
+        job = kind.job(
             plan,
             learners=learners,
             num_elements=self.parameters,
@@ -251,6 +253,19 @@ class Recipe:
 
     def with_interval(self, steps: int) -> Recipe:
         return replace(self, manifest=replace(self.manifest, sync=replace(self.manifest.sync, interval_steps=steps)))
+
+    def with_more_fragments(self, sweep_s: float) -> Recipe:
+        """Give a run from scratch as many fragments as its learners have time for, if it merges every `sweep_s`.
+
+        A smaller fragment's merge comes back sooner, so the learners train less without it.
+        """
+        sync = self.manifest.sync
+        affordable = min(SMALL_FRAGMENTS_MAX, int(OVERHEAD_MAX * sweep_s / ROUND_OVERHEAD_S))
+        if self.is_fine_tune or self.earlier is not None or affordable <= sync.num_fragments:
+            return self
+        tensors = len(named_trainable(build_skeleton(self.manifest.model)))
+        sync = replace(sync, num_fragments=max(sync.num_fragments, min(affordable, tensors)))
+        return replace(self, manifest=replace(self.manifest, sync=sync))
 
     def with_sparse_codecs(self) -> Recipe:
         sparse = replace(self.manifest, codec_up=SPARSE_UP, codec_down=SPARSE_DOWN)

@@ -17,15 +17,13 @@ from geo_diloco.cli.fleet_text import assumed_links, time_lines
 from geo_diloco.config import load_manifest, manifest_from_toml
 from geo_diloco.errors import UserError
 from geo_diloco.manifest import DataSpec, ModelSpec, RunManifest, StopSpec
-from geo_diloco.protocol.plan import rules_with_plan
 from geo_diloco.training.data.tokens import batches_for
 from geo_diloco.training.models.builder import build_model
 from geo_diloco.training.models.pretrained import prepare_model
 from geo_diloco.training.planning.presets import demo_model_config
 from geo_diloco.training.planning.recipe import Recipe, RecipeOptions, choose_settings, make_recipe, to_toml
-from geo_diloco.tuning.fitting import fitted
-from geo_diloco.tuning.sharing import manifest_plan
 from tests.support.model_folders import save_folder
+from tests.support.tuned_fleet import Fleet
 
 CORPUS = 'my "corpus" \U0001f30a.txt'
 
@@ -70,10 +68,9 @@ def test_every_run_may_change_its_codecs_and_its_steps_but_muon_keeps_its_moment
 @pytest.mark.parametrize("flags", [(), ("--learners", "4"), ("--model", "tiny", "--from-scratch")])
 def test_a_run_from_scratch_is_plain_training_alone_and_fits_its_learners(flags):
     rules = init("--data", CORPUS, *flags)[0].rules()
-    alone = fitted(rules, {"one": 1.0}, manifest_plan(rules), is_sticky=False)
-    assert rules_with_plan(rules, alone) == rules
-    assert (rules.is_from_scratch, rules.outer.eta, rules.outer.mu) == (True, 1.0, 0.0)
-    plan = fitted(rules, dict.fromkeys("abcd", 1.0), alone, is_sticky=False)
+    assert Fleet([1], rules).rules == rules
+    assert (rules.plans_for_usual_fleet, rules.outer.eta, rules.outer.mu) == (True, 1.0, 0.0)
+    plan = Fleet([1] * 4, rules).plan
     assert (plan.merge, plan.batch_size) == ("mean", rules.adaptive.batch_size // 4)
     assert 0.3 < plan.mu < 0.5
 
@@ -111,7 +108,7 @@ def test_sites_are_planned_by_their_gpus_and_a_budget_in_tokens():
     assert each == pytest.approx(1236 * 3.7 / (interval * 1.4), rel=0.01)
     assert float(re.search(r"syncer's site receives ([\d.]+)", said)[1]) == pytest.approx(3 * each, rel=0.01)
     assert float(re.search(r"uses one, it sends ([\d.]+)", said)[1]) == pytest.approx(6 * each, rel=0.01)
-    assert 2.5 < float(re.search(r"about ([\d.]+) times as soon", said)[1]) < 3
+    assert 2.5 < float(re.search(r"about ([\d.]+) times as fast", said)[1]) < 3
     remedy = re.search(r"they need `(--tokens \S+)`", said)[1].split()
     assert 1.05e11 < init(*job, "--gpus", "8", *remedy)[0].stop.tokens < 1.2e11
     manifest, said = init(*job, "--gpus", "8", "--tokens", "100B", "--syncer-link", "50mbit")

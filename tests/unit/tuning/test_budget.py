@@ -8,7 +8,8 @@ from geo_diloco.config import manifest_from_toml
 from geo_diloco.protocol.amendments import Changes, rules_after
 from geo_diloco.protocol.plan import planned_batch_size
 from geo_diloco.protocol.syncer.timing import ON_TIME, MergeTiming
-from geo_diloco.tuning.quality import FACTOR_MAX, adapter_rate
+from geo_diloco.tuning.fine_tunes import adapter_rate
+from geo_diloco.tuning.quality import FACTOR_MAX
 from tests.support.tuned_fleet import BUDGET, RATE, TEXT, Fleet
 
 

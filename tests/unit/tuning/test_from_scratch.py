@@ -1,124 +1,172 @@
-"""A run from scratch fits its rates, its interval and its budget to its fleet and links."""
+"""A run from scratch fits its rates, its schedule and its budget to its usual fleet and its links."""
 
 from dataclasses import replace
+from itertools import pairwise
 from types import SimpleNamespace
 
 import pytest
 
-from geo_diloco.config import manifest_from_toml
-from geo_diloco.manifest import StopSpec
+from geo_diloco.manifest import Cooldown, StopSpec
+from geo_diloco.monitoring.outlook import share_done
 from geo_diloco.protocol.amendments import Changes, rules_after
 from geo_diloco.protocol.plan import planned_weight_decay
 from geo_diloco.protocol.syncer.timing import MergeTiming
 from geo_diloco.runtime.wire.plan_text import plan_fields, worth_text
-from geo_diloco.tuning.fitting import job_of
-from geo_diloco.tuning.links import FleetLinks
-from geo_diloco.tuning.schedule import best_schedule
-from geo_diloco.tuning.sharing import manifest_plan
-from tests.support.tuned_fleet import Fleet
+from geo_diloco.runtime.wire.status import schedule_info
+from tests.support.tuned_fleet import PARAMETERS, Sites
+from tests.support.tuned_fleet import PRETRAINING_RATE as RATE
+from tests.support.tuned_fleet import pretraining_rules as rules_of
 
-RATE = 0.002
-PARAMETERS = 10**7
-FAST = 10**9
-
-
-def rules_of(steps=10_000, optimizer="muon", *, is_exact=True):
-    text = f"""
-    model = {{ pretrained = "some/model", from_scratch = true }}
-    data = {{ batch_size = 8, sequence_length = 128 }}
-    inner = {{ optimizer = "{optimizer}", learning_rate = {RATE}, warmup_steps = 100 }}
-    sync = {{ num_fragments = 4, interval_steps = 96 }}
-    outer = {{ eta = 1.0, mu = 0.0 }}
-    stop = {{ tokens = {1024 * steps} }}
-    [adaptive]
-    batch_size = 8
-    learning_rate = {RATE}
-    warmup_steps = 100
-    interval_steps = 96
-    merge = "rda"
-    mu = 0.0
-    codec_up = "int4"
-    codec_down = "int4"
-    """
-    return manifest_from_toml(text if is_exact else f"{text}tokens = {1024 * steps}").rules()
+HOME = {"bytes_per_s": 37_000, "down_factor": 5}
+"""The proportions of a 135M model with steps of a second, on links of 20 Mbit/s up and 100 down."""
+BUDGET = 1024 * 10_000
 
 
-class Sites(Fleet):
-    """Learners with these numbers of ranks, which never split their step. Each transfers `bytes_per_s`."""
+def settled(ranks, rules=None, **links):
+    fleet = Sites(ranks, rules or rules_of(), **links)
+    fleet.work(BUDGET // 5, sweeps=20)
+    return fleet
 
-    def __init__(self, ranks, rules, *, step_s=5.0, bytes_per_s=FAST):
-        self.step_s = step_s
-        self.bytes_per_s = bytes_per_s
-        super().__init__(ranks, rules)
-        self.train()
 
-    def view(self):
-        view = replace(super().view(), num_elements=PARAMETERS)
-        if not self.commits:
-            return view
-        rates = {"upload_bytes_per_s": self.bytes_per_s, "download_bytes_per_s": self.bytes_per_s}
-        learners = [replace(each, step_tokens=1024 * self.speeds[int(each.peer)], **rates) for each in view.learners]
-        return replace(view, learners=tuple(learners), pace_us=round(1e6 * self.step_s))
+def status_of(fleet, num_elements=10**6):
+    learner = SimpleNamespace(peer="", connected=True, step_tokens=1024, step_time_us=10**6)
+    learners = [learner] * len(fleet.speeds)
+    return SimpleNamespace(
+        plan=fleet.plan, rules=fleet.rules, learners=learners, is_limit_at_servers=False, num_elements=num_elements
+    )
 
 
 def test_one_machine_trains_as_the_manifest_says():
-    fleet = Sites([1], rules_of())
+    fleet = settled([1])
     assert fleet.rules == fleet.manifest_rules
-    assert planned_weight_decay(fleet.rules) == fleet.rules.inner.weight_decay
+    assert planned_weight_decay(fleet.rules) is None
 
 
-@pytest.mark.parametrize(
-    ("ranks", "factor"), [([1] * 2, 1.41), ([1] * 4, 2), ([4], 2), ([1] * 8, 2.83), ([8] * 3, 2.83)]
-)
-def test_muon_takes_the_rate_of_data_parallel_training_up_to_a_limit(ranks, factor):
-    inner = Sites(ranks, rules_of()).rules.inner
-    assert inner.learning_rate == pytest.approx(factor * RATE, rel=0.01)
-    assert (inner.betas, inner.warmup_steps) == ((0.9, 0.95), 100)
+@pytest.mark.parametrize(("ranks", "factor"), [([1] * 2, 1.41), ([1] * 4, 2), ([4], 2), ([1] * 8, 2.5)])
+def test_on_fast_links_muon_takes_the_rate_of_data_parallel_training(ranks, factor):
+    rules = settled(ranks).rules
+    assert rules.inner.learning_rate == pytest.approx(factor * RATE, rel=0.1)
+    assert (rules.inner.betas, rules.inner.warmup_steps) == ((0.9, 0.95), 100)
+    assert (rules.codec_up.name, rules.codec_down.name) == ("int4", "int4")
+
+
+def test_home_links_get_sparse_contributions_a_short_interval_and_a_rate_to_suit_it():
+    rules = settled([1] * 8, **HOME).rules
+    assert (rules.codec_up.name, rules.codec_down.name, rules.sync.interval_steps) == ("sparse", "int4", 9)
+    assert RATE <= rules.inner.learning_rate < 1.5 * RATE
+    assert rules.outer.mu == pytest.approx(0.5, abs=0.08)
 
 
 @pytest.mark.parametrize(("ranks", "factor"), [([1] * 8, 1), ([4] * 8, 2)])
-def test_on_slow_links_the_rate_suits_a_learners_own_step(ranks, factor):
-    rules = Sites(ranks, rules_of(), bytes_per_s=30_000).rules
-    assert rules.inner.learning_rate == pytest.approx(factor * RATE, rel=0.01)
+def test_over_a_long_interval_the_rate_suits_a_learners_own_step(ranks, factor):
+    rules = settled(ranks, bytes_per_s=10_000, down_factor=5).rules
+    assert rules.inner.learning_rate == pytest.approx(factor * RATE, rel=0.1)
+
+
+def test_a_slow_link_at_the_syncer_makes_the_updates_sparse_too():
+    assert settled([1] * 8, bytes_per_s=37_000).rules.codec_down.name == "sparse"
+
+
+def test_the_momentum_follows_more_than_eight_learners():
+    assert settled([1] * 32, **HOME).rules.outer.mu > settled([1] * 8, **HOME).rules.outer.mu + 0.08
 
 
 def test_neither_adamw_nor_a_rate_that_the_owner_has_set_follows_the_step():
-    adamw = Sites([1] * 8, rules_of(optimizer="adamw")).rules
-    assert (adamw.inner.learning_rate, adamw.outer.mu) == (RATE, 0.646)
-    assert Sites([1] * 8, rules_after(rules_of(), Changes(learning_rate=0.001))).rules.inner.learning_rate == 0.001
+    adamw = settled([1] * 8, rules_of(optimizer="adamw")).rules
+    assert adamw.inner.learning_rate == RATE
+    assert adamw.outer.mu == pytest.approx(0.646, abs=0.08)
+    held = settled([1] * 8, rules_after(rules_of(), Changes(learning_rate=0.001)))
+    held.speeds = {0: 1}
+    assert {each.inner.learning_rate for each in held.work(BUDGET // 2)} == {0.001}
 
 
 def test_a_run_without_an_end_is_planned_for_the_usual_budget_also_in_its_cooldown():
     planned = replace(rules_of(), stop=StopSpec(tokens=20 * PARAMETERS))
     endless = replace(planned, stop=StopSpec(), is_open_ended=True)
     cooling = rules_after(endless, Changes(tokens=50_000))
-    assert Sites([1] * 4, endless).plan == Sites([1] * 4, cooling).plan == Sites([1] * 4, planned).plan
-    assert Sites([1] * 4, endless).plan.learning_rate > RATE
+    timed = replace(planned, stop=StopSpec(minutes=60))
+    (plan,) = {Sites([1] * 4, each).plan for each in (planned, endless, cooling, timed)}
+    assert plan.interval_steps < planned.sync.interval_steps
+    assert plan.mu > 0
 
 
-def test_the_rate_falls_again_when_learners_leave():
-    fleet = Sites([1] * 8, rules_of())
-    fleet.speeds = {0: 1, 1: 1}
-    fleet.train()
-    assert fleet.rules.inner.learning_rate == pytest.approx(1.41 * RATE, rel=0.01)
+def test_a_quiet_spell_shortens_the_outer_step_and_changes_nothing_else():
+    fleet = settled([1] * 6, rules_of(is_exact=False), **HOME)
+    usual = fleet.rules
+    fleet.speeds = {0: 1}
+    quiet = fleet.work(BUDGET // 200)[-1]
+    assert quiet.outer.eta == pytest.approx(1 / 6, rel=0.1)
+    assert replace(quiet, outer=replace(quiet.outer, eta=1.0)) == usual
+    fleet.speeds = dict.fromkeys(range(6), 1)
+    assert fleet.work(BUDGET // 200)[-1] == usual
 
 
-def test_the_interval_follows_fast_links_down_and_the_momentum_follows_it():
-    fast = Sites([1] * 8, rules_of()).rules
-    slow = Sites([1] * 8, rules_of(), bytes_per_s=30_000).rules
-    assert (fast.sync.interval_steps, fast.sync.merge, fast.outer.mu) == (4, "mean", 0.369)
-    assert slow.outer.mu == pytest.approx(0.6, abs=0.03)
-    busy_s = PARAMETERS * 3.7 / 8 / 30_000
-    assert busy_s / (5.0 * slow.sync.interval_steps) == pytest.approx(0.7, abs=0.02)
-    assert (slow.codec_up.name, slow.codec_down.name) == ("int4", "int4")
+def test_an_interval_that_follows_the_volunteers_pace_moves_neither_the_rate_nor_the_budget():
+    fleet = settled([1] * 6, rules_of(is_exact=False), **HOME)
+    usual = fleet.rules
+    fleet.step_s *= 1.6
+    brief = fleet.work(BUDGET // 200)[-1]
+    assert brief.sync.interval_steps < 0.7 * usual.sync.interval_steps
+    assert (brief.inner, brief.stop) == (usual.inner, usual.stop)
 
 
-def test_one_slow_direction_stays_dense_too():
-    rules = rules_of()
-    job = job_of(rules, manifest_plan(rules), learners=8, num_elements=PARAMETERS, step_s=5.0, step_tokens=1024)
-    for links in (FleetLinks(learners=8, learner_up=30_000), FleetLinks(learners=8, learner_down=30_000)):
-        schedule = best_schedule(job, links)
-        assert not schedule.is_sparse_up and not schedule.is_sparse_down
+def test_the_rate_falls_soon_if_the_links_become_much_slower():
+    fleet = settled([1] * 8)
+    fleet.bytes_per_s = 10_000
+    assert fleet.work(BUDGET // 200, sweeps=25)[-1].inner.learning_rate == pytest.approx(RATE, rel=0.1)
+
+
+def test_a_new_syncer_keeps_the_plan_of_a_quiet_spell():
+    fleet = settled([1] * 6, **HOME)
+    fleet.speeds = {0: 1}
+    quiet = fleet.work(BUDGET // 200)[-1]
+    fleet.new_term()
+    assert fleet.work(BUDGET // 200)[-1] == quiet
+
+
+def test_newcomers_count_only_once_they_train():
+    fleet = settled([1] * 6, **HOME)
+    fleet.speeds = {0: 1}
+    eta = fleet.work(BUDGET // 200)[-1].outer.eta
+    fleet.speeds = dict.fromkeys(range(7), 1)
+    view = fleet.view()
+    loading = [replace(each, step_tokens=0, proven_rate=0) for each in view.learners[1:]]
+    assert fleet.tuner.plan(replace(view, learners=(view.learners[0], *loading)), fleet.now).eta == eta
+
+
+@pytest.mark.parametrize(("before", "after"), [(8, 2), (1, 8)])
+def test_the_rate_moves_gradually_to_a_fleet_that_stays_and_says_why(before, after):
+    fleet = settled([1] * before)
+    fleet.speeds = dict.fromkeys(range(after), 1)
+    history = [fleet.rules, *fleet.work(BUDGET * 3 // 4, sweeps=80)]
+    rates = [each.inner.learning_rate for each in history]
+    assert max(max(pair) / min(pair) for pair in pairwise(rates)) < 1.11
+    assert rates[-1] == pytest.approx(min(2.5, after**0.5) * RATE, rel=0.1)
+    assert history[-1].outer.eta == 1
+    assert ("rises" if after > before else "falls") in fleet.tuner.keeper.rate_note
+    assert "learners and a merge every" in fleet.tuner.keeper.rate_note
+
+
+def test_a_run_without_an_end_follows_its_fleet_beyond_the_usual_budget():
+    fleet = Sites([1], replace(rules_of(), stop=StopSpec(), is_open_ended=True))
+    fleet.work(40 * PARAMETERS)
+    fleet.speeds = dict.fromkeys(range(4), 1)
+    assert fleet.work(10 * PARAMETERS)[-1].outer.mu > 0.3
+
+
+def test_a_cooldown_keeps_its_peak_rate():
+    fleet = settled([1] * 8)
+    fleet.manifest_rules = replace(fleet.manifest_rules, cooldown=Cooldown(cooldown_from=5))
+    fleet.speeds = {0: 1}
+    assert len({each.inner.learning_rate for each in fleet.work(BUDGET // 2)}) == 1
+
+
+def test_progress_does_not_fall_when_the_plan_lengthens_the_budget():
+    rules = rules_of(is_exact=False)
+    longer = replace(rules, stop=StopSpec(tokens=2 * BUDGET))
+    assert share_done(schedule_info(longer), BUDGET // 4, progress=0.25) == 0.25
+    amended = rules_after(rules, Changes(tokens=2 * BUDGET))
+    assert share_done(schedule_info(amended), BUDGET // 4, progress=0.25) == 0.125
 
 
 def test_the_interval_stays_long_where_more_merges_would_not_pay():
@@ -133,44 +181,10 @@ def test_late_updates_lengthen_the_interval():
     assert (fleet.plan.interval_steps, fleet.plan.interval_limit) == (7, "latency")
 
 
-def test_the_weight_decay_moves_theta_no_further_than_without_outer_momentum():
-    rules = Sites([1] * 8, rules_of()).rules
-    assert planned_weight_decay(rules) / (1 - rules.outer.mu) == pytest.approx(rules.inner.weight_decay)
-    assert rules.outer.mu > 0
-
-
-def test_a_default_budget_grows_more_for_a_short_run_and_an_exact_one_stays():
-    def factor(steps, **options):
-        return Sites([1] * 4, rules_of(steps, **options)).rules.stop.tokens / (1024 * steps)
-
-    assert 1 <= factor(10**6, is_exact=False) < 1.1 < 1.3 < factor(2000, is_exact=False) < 2
-    assert factor(2000) == 1
-
-
 def test_a_small_site_beside_large_ones_trains_and_counts_for_its_size():
     fleet = Sites([8, 4, 1], rules_of(10**5, is_exact=False))
     assert not fleet.plan.resting
     assert fleet.rules.outer.mu <= 0.293  # that of two equal learners
-
-
-@pytest.mark.parametrize("is_exact", [True, False])
-def test_the_status_says_what_the_fleet_is_worth(is_exact):
-    fleet = Sites([1] * 8, rules_of(is_exact=is_exact))
-    learner = SimpleNamespace(peer="", connected=True, step_tokens=1024, step_time_us=10**6)
-    status = SimpleNamespace(plan=fleet.plan, rules=fleet.rules, learners=[learner] * 8, is_limit_at_servers=False)
-    text = plan_fields(status)["text"]
-    assert "The 8 learners reach a given loss about 5.5 times as soon" in text
-    assert ("as one would from 69% of it" in text) == is_exact
-    status.learners = [learner]
-    assert worth_text(status) == ""
-
-
-def test_the_worth_of_a_run_with_few_merges_is_only_a_bound():
-    fleet = Sites([1] * 8, rules_of(), bytes_per_s=30_000)
-    learner = SimpleNamespace(peer="", connected=True, step_tokens=1024, step_time_us=10**6)
-    text = worth_text(SimpleNamespace(plan=fleet.plan, rules=fleet.rules, learners=[learner] * 8))
-    assert "at most" in text
-    assert text.endswith("may gain far less with under 100 merges")
 
 
 def test_a_thinner_link_gives_a_longer_interval():
@@ -178,14 +192,36 @@ def test_a_thinner_link_gives_a_longer_interval():
     assert thick.interval_steps < thin.interval_steps < thinner.interval_steps
 
 
-def test_a_run_without_an_adaptive_momentum_keeps_its_plan():
-    text = """
-    model = { pretrained = "some/model", from_scratch = true }
-    inner = { optimizer = "muon" }
-    sync = { num_fragments = 4, interval_steps = 96 }
-    stop = { tokens = 100_000_000 }
-    adaptive = { interval_steps = 96, codec_up = "int4", codec_down = "int4" }
-    """
-    fleet = Sites([1] * 8, manifest_from_toml(text).rules())
-    assert fleet.rules == fleet.manifest_rules
-    assert planned_weight_decay(fleet.rules) is None
+def test_a_default_budget_grows_more_for_a_short_run_and_an_exact_one_stays():
+    def factor(steps, **options):
+        fleet = Sites([1] * 4, rules_of(steps, **options))
+        fleet.work(1024 * 20, sweeps=5)
+        return fleet.rules.stop.tokens / (1024 * steps)
+
+    assert 1 <= factor(10**6, is_exact=False) < 1.1 < 1.3 < factor(2000, is_exact=False) < 2
+    assert factor(2000) == 1
+
+
+def test_the_status_says_what_the_fleet_is_worth():
+    status = status_of(settled([1] * 8, rules_of(8000), **HOME))
+    fields = plan_fields(status)
+    assert f"The 8 learners train the model about {fields['worth']} times as fast as an average one" in fields["text"]
+    assert "extrapolation" not in fields["text"]
+    status.learners[4:] = [SimpleNamespace(peer="", connected=True, step_tokens=1024, step_time_us=3 * 10**6)] * 4
+    assert plan_fields(status)["worth"] < 0.9 * 8 / plan_fields(status)["token_factor"]
+    status.learners = status.learners[:1]
+    assert (worth_text(status), plan_fields(status)["worth"]) == ("", None)
+
+
+@pytest.mark.parametrize(
+    ("learners", "rules", "size", "reason"),
+    [
+        (8, rules_of(), 10**8, "so large a model"),
+        (40, rules_of(10**6), 10**6, "so many learners"),
+        (8, rules_of(1000), 10**6, "so short a run"),
+        (8, rules_of(optimizer="adamw"), 10**6, "this optimizer"),
+    ],
+)
+def test_a_worth_beyond_the_measured_runs_is_called_an_extrapolation(learners, rules, size, reason):
+    text = worth_text(status_of(Sites([1] * learners, rules, **HOME), size))
+    assert text.endswith(f"(an extrapolation: we have not measured {reason})")

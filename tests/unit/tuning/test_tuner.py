@@ -6,10 +6,9 @@ import pytest
 
 from geo_diloco.protocol.plan import rules_with_plan
 from geo_diloco.protocol.syncer.fleet import FleetView, LearnerView
-from geo_diloco.tuning.fitting import fitted, job_of
 from geo_diloco.tuning.links import FleetLinks
 from geo_diloco.tuning.schedule import best_schedule
-from geo_diloco.tuning.scripts import is_settling
+from geo_diloco.tuning.scripts import ScriptRun
 from geo_diloco.tuning.sharing import manifest_plan
 from geo_diloco.tuning.tuner import _TermTuner
 from tests.support.script_runs import script_manifest
@@ -31,7 +30,7 @@ def test_a_script_runs_plan_grows_at_once_but_waits_for_missing_learners(planned
     fleet = FleetView(
         term=2,
         rules=rules,
-        plan=fitted(rules, dict.fromkeys(range(planned), 1.0), manifest_plan(rules), is_sticky=False),
+        plan=ScriptRun(rules).fitted(dict.fromkeys(range(planned), 1.0), manifest_plan(rules), is_sticky=False),
         is_at_servers=False,
         learners=tuple(replace(learner, peer=str(number)) for number in range(present)),
         has_begun=True,
@@ -50,7 +49,7 @@ def test_a_short_script_run_of_quick_steps_keeps_eight_merges():
     rules = script_manifest().rules()
     plan = replace(manifest_plan(rules), budget=1200, step_samples=8)
     rules = rules_with_plan(rules, plan)
-    job = job_of(rules, plan, learners=3, num_elements=100, step_s=0.02, step_tokens=8)
+    job = ScriptRun(rules).job(plan, learners=3, num_elements=100, step_s=0.02, step_tokens=8)
     job = replace(job, usual_steps=100)
     assert best_schedule(job, FleetLinks(learners=3)).interval_steps == 1200 // 8 // 3 // 8
 
@@ -59,5 +58,5 @@ def test_a_short_script_run_of_quick_steps_keeps_eight_merges():
 def test_outer_momentum_ends_two_intervals_before_a_script_run_does(interval, begins_at):
     rules = script_manifest().rules()
     rules = rules_with_plan(rules, replace(manifest_plan(rules), budget=1200, step_samples=8, interval_steps=interval))
-    assert not is_settling(rules, begins_at - 0.01, 0, learners=3)
-    assert is_settling(rules, begins_at + 0.01, 0, learners=3)
+    assert not ScriptRun(rules).is_settling(begins_at - 0.01, 0, learners=3)
+    assert ScriptRun(rules).is_settling(begins_at + 0.01, 0, learners=3)
