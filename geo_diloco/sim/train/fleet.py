@@ -1,7 +1,7 @@
 """Step times, links and fault plan of the simulated learners.
 
-Each learner's link has a delay and a rate in each direction, while the syncer's bandwidth is unlimited. A blob takes
-size / rate + delay, and a control message only the delay.
+Each learner's link has a delay and a rate in each direction. A blob takes size / rate + delay, or longer if the
+syncer's link is full. A control message takes only the delay.
 """
 
 from __future__ import annotations
@@ -49,6 +49,8 @@ class TrainingFleet:
     """The totals of trained tokens at which late learners join, ascending. Those learners are the last of `machines`.
     """
     plan: FaultPlan = NO_FAULTS
+    syncer_mbit: float = field(default=0.0, metadata=OPTIONAL)
+    """The rate of the syncer's link in each direction. 0 is no limit."""
 
     @property
     def num_learners(self) -> int:
@@ -70,7 +72,8 @@ class TrainingFleet:
             )
             for each in self.machines
         )
-        return replace(self, machines=tuple(machines))
+        syncer_mbit = 0.0 if factor == math.inf else factor * self.syncer_mbit
+        return replace(self, machines=tuple(machines), syncer_mbit=syncer_mbit)
 
     @property
     def join_tokens(self) -> tuple[int, ...]:

@@ -6,6 +6,7 @@ clock. Tensors, frames and checkpoints are real. A simulated learner is never an
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
 
@@ -25,6 +26,7 @@ from geo_diloco.protocol.effects import (
     FetchFragment,
     ForgetBlob,
     KeepEntry,
+    LimitTraining,
     PersistAccounts,
     ReadyToLeave,
     RefusedForGood,
@@ -57,6 +59,7 @@ from geo_diloco.protocol.events import (
 )
 from geo_diloco.protocol.identity import HelloInfo, LocalPeer
 from geo_diloco.protocol.messages import BlobRef, FragmentHead
+from geo_diloco.protocol.schedule import POOLED_DOWNLOADS
 from geo_diloco.runtime.outer_state import OuterState
 from geo_diloco.runtime.storage.pieces import blob_ref
 from geo_diloco.sim.process import SerialResource
@@ -108,6 +111,9 @@ class SimLearnerProcess(TrainingProcess):
         self._updates: dict[BlobRef, bytes] = {}
         """The updates that are downloaded but not yet applied."""
         self._worker, self._downlink = SerialResource(self.clock), SerialResource(self.clock)
+        self._downloads: deque[tuple[int, int]] = deque(maxlen=POOLED_DOWNLOADS)
+        """The bytes and milliseconds of the last downloads."""
+        self._downloaded_at = 0
 
     # ---- start and end
 
@@ -218,7 +224,7 @@ class SimLearnerProcess(TrainingProcess):
         link = SimControlLink(self.clock, self, self._syncer, lambda: self.machine.delay_ms)
         self.links[self._syncer.peer] = self._syncer.links[self.peer] = link
         self._syncer.handle(Connected(self.peer))
-        self.handle(Connected(self._syncer.peer, seeking=True))
+        self.handle(Connected(self._syncer.peer, seeking=True, knows_limits=True))
 
     def _reconnect(self) -> None:
         self.links.clear()
@@ -255,7 +261,20 @@ class SimLearnerProcess(TrainingProcess):
             return True
 
         delay_ms = self.machine.delay_ms
-        self._request(self._downlink.reserve(self.machine.down_ms(num_bytes), after_ms=delay_ms) + delay_ms, attempt)
+        own_ms = self._downlink.reserve(self.machine.down_ms(num_bytes), after_ms=delay_ms)
+        first_byte_at = self.clock.now + delay_ms
+
+        def carried() -> None:
+            self._downloads.append((num_bytes, self.clock.now - max(first_byte_at, self._downloaded_at)))
+            self._downloaded_at = self.clock.now
+            self._request(delay_ms, attempt)
+
+        self._syncer.uplink.carry(num_bytes, own_ms, carried)
+
+    def _download_bytes_per_s(self) -> int:
+        """Return the link's rate as a real learner measures it: without round trips and the wait in its own queue."""
+        sizes, times_ms = zip(*self._downloads, strict=True)
+        return 1000 * sum(sizes) // max(1, sum(times_ms))
 
     # ---- effects
 
@@ -275,6 +294,8 @@ class SimLearnerProcess(TrainingProcess):
             case RefusedForGood():
                 assert effect.reason.get("refusal") == "excluded", effect.reason
                 self.crash()
+            case LimitTraining():
+                pass  # the world's budget ends the training
             case ReadyToLeave() | TokensMerged() | TokensDropped():
                 pass
             case _:
@@ -328,14 +349,14 @@ class SimLearnerProcess(TrainingProcess):
 
     def _keep_entry(self, effect: KeepEntry) -> None:
         """Download an entry's update. There is no fsync, because a simulated learner is not an elector."""
-        update, stored = effect.update, EntryStored(effect.digest)
+        update = effect.update
         if update is None:
-            self.handle_after(0, stored)
+            self.handle_after(0, EntryStored(effect.digest))
             return
 
         def arrived() -> None:
             self._updates[update] = self._syncer.updates[update]
-            self.handle(stored)
+            self.handle(EntryStored(effect.digest, link_bytes_per_s=self._download_bytes_per_s()))
 
         self._download(update.size, arrived)
 
@@ -388,15 +409,19 @@ class SimLearnerProcess(TrainingProcess):
         self.handle(DeltaEncoded(event.fragment, event.round, blob, norm))
 
     def _upload(self, blob: BlobRef) -> None:
-        ms = self.machine.up_ms(blob.size)
+        began_at = self.clock.now
 
-        def attempt() -> bool:
+        def deliver(bytes_per_s: int) -> bool:
             frame = self._disk.contributions.get(blob)
             if frame is not None and self._syncer.uploads.receive(blob, frame):
-                self.handle_after(self.machine.delay_ms, UploadDone(blob, 1000 * blob.size // max(1, ms)))
+                self.handle_after(self.machine.delay_ms, UploadDone(blob, bytes_per_s))
             else:
                 self.handle_after(self.machine.delay_ms, UploadFailed(blob, "not announced"))
             return True
 
-        self.handle_after(ms, UploadSent(blob))
-        self._request(ms + self.machine.delay_ms, attempt)
+        def sent() -> None:
+            bytes_per_s = 1000 * blob.size // max(1, self.clock.now - began_at)
+            self.handle(UploadSent(blob))
+            self._request(self.machine.delay_ms, lambda: deliver(bytes_per_s))
+
+        self._syncer.downlink.carry(blob.size, self.machine.up_ms(blob.size), sent)

@@ -18,8 +18,8 @@ from torch import Tensor, nn
 from geo_diloco.common.wording import text_of
 from geo_diloco.config import Fault
 from geo_diloco.errors import ConfigError
-from geo_diloco.manifest import ElectionSpec, FragmentId, RunManifest
-from geo_diloco.numerics.fragments import gather, layout_for_run, scatter_
+from geo_diloco.manifest import USUAL_FLEET_ASSET, Asset, ElectionSpec, FragmentId, RunManifest
+from geo_diloco.numerics.fragments import gather, layout_for_run, scatter_, split_threshold
 from geo_diloco.protocol.effects import Audit
 from geo_diloco.runtime.outer_state import OuterState, audit_losses
 from geo_diloco.sim.clock import EventQueue
@@ -89,6 +89,19 @@ class RunOutcome:
     wall_s: float
 
 
+def _founded(manifest: RunManifest, model: nn.Module, seed: int) -> RunManifest:
+    """Complete the manifest as `start` does, for a founder that is the only elector."""
+    marks = [Asset(name=USUAL_FLEET_ASSET, digest="", size=0)] if manifest.rules().plans_for_usual_fleet else []
+    return replace(
+        manifest,
+        sync=replace(manifest.sync, split_above=split_threshold(model, manifest)),
+        assets=(*manifest.assets, *marks),
+        founder=peer_id_for("founder"),
+        election=ElectionSpec(electors=1),
+        nonce=f"{seed:032x}",
+    )
+
+
 @dataclass
 class Simulation:
     """A training run on a simulated fleet. The same manifest, fleet and seed give the same run."""
@@ -104,11 +117,8 @@ class Simulation:
 
     def __post_init__(self) -> None:
         torch.set_num_threads(1)  # with more threads, sums depend on the machine
-        single_elector = ElectionSpec(electors=1)
-        self.manifest = replace(
-            self.manifest, founder=peer_id_for("founder"), election=single_elector, nonce=f"{self.seed:032x}"
-        )
         model = build_model(self.manifest.model, with_weights=True)
+        self.manifest = _founded(self.manifest, model, self.seed)
         self.manifest = with_buffers(self.manifest, model)
         layout = layout_for_run(model, self.manifest)
         theta_0 = [gather(layout.tensors_of(model), layout, p) for p in range(layout.num_fragments)]

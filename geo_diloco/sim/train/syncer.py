@@ -43,6 +43,7 @@ from geo_diloco.protocol.messages import BlobRef, Commit, Decision, Entry
 from geo_diloco.runtime.outer_state import MergeError, OuterState
 from geo_diloco.runtime.storage.pieces import blob_ref
 from geo_diloco.sim.process import UploadReceiver
+from geo_diloco.sim.train.shared_link import SharedLink
 from geo_diloco.sim.train.world import FSYNC_MS, WORK_MS, TrainingProcess, TrainingWorld, entry_digest
 
 
@@ -79,6 +80,8 @@ class SyncerProcess(TrainingProcess):
         self._measure, self._audit = measure, audit
         self.outer.sketch_seed = world.manifest.model.seed
         self.uploads = UploadReceiver(self.handle_after)
+        self.uplink = SharedLink(self.clock, world.fleet.syncer_mbit)
+        self.downlink = SharedLink(self.clock, world.fleet.syncer_mbit)
 
     def start(self) -> None:
         fragments = [FragmentId(p) for p in range(self.world.layout.num_fragments)]
