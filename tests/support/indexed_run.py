@@ -42,16 +42,16 @@ def rows_in(sequences):
 
 
 class Run:
-    def __init__(self, root, source, **data):
+    def __init__(self, root, source, *, adaptive=None, **data):
         self.folder, self.output, self.fetched = RunDir(root / "peer"), StringIO(), []
         self.log, self.store = EventLog(stream=self.output), AssetStore(self.folder.assets)
         manifest = RunManifest(
             model=ModelSpec(config={"model_type": "llama", "vocab_size": 256}),
             data=DataSpec(source=str(source), sequence_length=16, **data),
-            founder="ab" * 32,
-            nonce="cd" * 16,
+            adaptive=adaptive,
         )
-        self.manifest = replace(prepare_corpus(manifest, self.store, None, self.log), assets=self.store.register())
+        manifest = prepare_corpus(manifest, self.store, None, self.log)
+        self.manifest = replace(manifest, assets=self.store.register(), founder="ab" * 32, nonce="cd" * 16)
 
     def fetch(self, ref):
         self.fetched.append(ref)

@@ -273,7 +273,12 @@ def _build_index(
 
     vocabulary, remote = vocabulary_of(manifest.model), is_remote(spec.source)
     builder = IndexBuilder(
-        files, spec, vocabulary=vocabulary, publish=publish if spec.serve else None, sequences=sequences
+        files,
+        spec,
+        vocabulary=vocabulary,
+        publish=publish if spec.serve else None,
+        sequences=sequences,
+        has_wide_chunks=manifest.rules().plans_for_usual_fleet,
     )
     scan = _is_scanned(files, spec)
     with closing(builder.reader) as reader:

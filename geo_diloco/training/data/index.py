@@ -38,6 +38,11 @@ CHUNK_BYTES = 1 << 20
 SHARES_MAX = 4096
 SHARES_WANTED = 256
 """The number of shares to aim for in a small corpus, by making each share smaller."""
+WIDE_SHARES = 128
+"""A run from scratch has no more shares than this until its chunks have the largest size.
+
+Sequences are shuffled only within a chunk, and a model learns much less from steps that repeat a few documents.
+"""
 BLOCKS_PER_CHUNK = 8
 """The number of separate blocks of the corpus that one chunk mixes, if seeking is cheap."""
 PACKED_SEQUENCES_MIN = 64
@@ -283,10 +288,12 @@ class IndexBuilder:
         vocabulary: int | None = None,
         publish: Callable[[bytes], tuple[str, int]] | None = None,
         sequences: int = 0,
+        has_wide_chunks: bool = False,
     ) -> None:
         """`publish` stores a chunk of a served corpus and returns the digest and size of its blob.
 
         `sequences` estimates how many the corpus gives. It matters for conversations, and if much of a file is unused.
+        `has_wide_chunks` applies `WIDE_SHARES`. Only a founder may choose it, because learners follow the stored index.
         """
         self._files, self._spec, self._vocabulary, self._publish = files, spec, vocabulary, publish
         self.corpus_bytes = sum(file.weight for file in files.train)
@@ -300,6 +307,10 @@ class IndexBuilder:
             self._chunk_bytes = max(CHUNK_BYTES, min(PACKED_SEQUENCES_MIN * unit, 32 * CHUNK_BYTES))
         elif unit > sequence_bytes(spec):
             self._chunk_bytes = max(self._chunk_bytes, min(16 * unit, self.corpus_bytes // self._num_shares))
+        wide_shares = max(spec.num_shares, WIDE_SHARES, self.corpus_bytes // CHUNK_BYTES)
+        if has_wide_chunks and not files.is_chat and wide_shares < self._num_shares:
+            self._num_shares = wide_shares
+            self._chunk_bytes = max(self._chunk_bytes, min(CHUNK_BYTES, self.corpus_bytes // wide_shares))
         self._block_bytes = CHUNK_BYTES if is_remote(files.root) else local_block
         self.reader = ChunkReader(files, Location(files.root), block_bytes=self._block_bytes, seed=spec.seed)
         self.heldout_data = b""
