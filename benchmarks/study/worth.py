@@ -1,11 +1,12 @@
 """Measure what a fleet is worth from scratch: one machine's time to its loss, over the fleet's time.
 
     python -m benchmarks.study.worth 8 8,links=home 8,parallel=1 1,budget=4 1,budget=8 sites=841 --seeds 1 2 3
+    python -m benchmarks.study.worth 8,links=home,model=prose 1,budget=4,model=prose --prose FOLDER
     python -m benchmarks.study.worth                       # print the table of the stored results
 
 An arm is a number of machines, and fields of `Arm`. Fleets run in the simulator, with the manifest that `init` writes
 and the plan that the syncer chooses. One machine and data-parallel training are a plain loop. All are scored by this
-module, on files that no run reads.
+module, on files that no run reads. The model `prose` trains on the `.txt` files of FOLDER, and the others on C++.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ import random
 import tempfile
 import time
 from collections import defaultdict
+from collections.abc import Callable, Iterable
 from concurrent.futures import ProcessPoolExecutor, as_completed
 from dataclasses import asdict, dataclass, fields, replace
 from itertools import pairwise
@@ -25,6 +27,7 @@ from statistics import fmean
 from typing import Any
 
 import torch
+from tokenizers import ByteLevelBPETokenizer
 from torch import nn
 
 from geo_diloco.manifest import DataSpec, EvalSpec, ModelSpec, RunManifest
@@ -35,6 +38,7 @@ from geo_diloco.sim.train.run import Simulation
 from geo_diloco.training.data.tokens import batches_for
 from geo_diloco.training.loop.builtin import make_optimizer
 from geo_diloco.training.models.builder import build_model
+from geo_diloco.training.planning.capacity import fit_fragments
 from geo_diloco.training.planning.presets import demo_model_config, preset_manifest
 from geo_diloco.training.planning.recipe import Recipe, RecipeOptions, choose_settings
 from geo_diloco.tuning.schedule import ROUND_OVERHEAD_S
@@ -42,6 +46,7 @@ from geo_diloco.version import __version__
 
 RESULTS = Path(__file__).with_name("worth.jsonl")
 STEPS = 1000
+PROSE_STEPS = 2250
 """Those of each machine in a fleet."""
 STEP_MS = 1000
 LENGTH = 128
@@ -49,7 +54,12 @@ ROWS = 2
 PIECE_BYTES = 2000
 SCORED_ROWS = 1024
 SMALL = {"hidden_size": 64, "intermediate_size": 192}
-MODELS = {"small": demo_model_config() | SMALL, "1M": preset_manifest("dense-1M").model.config}
+PROSE = {"vocab_size": 4096, "hidden_size": 128, "intermediate_size": 384, "bos_token_id": 0, "eos_token_id": 0}
+MODELS = {
+    "small": demo_model_config() | SMALL,
+    "1M": preset_manifest("dense-1M").model.config,
+    "prose": demo_model_config() | PROSE,
+}
 REAL_PARAMETERS = 135e6
 """Links shrink with the model, so that a transfer takes as long as that of a model of this size."""
 LINKS = {"datacentre": (1000, 1000, 20), "home": (20, 100, 40)}
@@ -62,6 +72,8 @@ class Arm:
     sites: str = ""
     """The ranks of each learner, as digits. A rank then takes one sequence in a step."""
     links: str = "datacentre"
+    syncer: int = 0
+    """The Mbit/s of the syncer's link, which is scaled like the others. 0 is no limit."""
     parallel: int = 0
     """If 1, the machines train data-parallel, on a network that takes no time."""
     budget: float = 1.0
@@ -85,16 +97,37 @@ class Arm:
         return 1 if self.sites else ROWS
 
     @property
+    def steps(self) -> int:
+        """Those of each machine."""
+        return round(self.budget * (PROSE_STEPS if self.model == "prose" else STEPS))
+
+    @property
     def tokens(self) -> int:
-        return round(self.budget * STEPS * sum(self.ranks)) * self.rows * LENGTH
+        return self.steps * sum(self.ranks) * self.rows * LENGTH
 
 
-def header_pieces() -> tuple[list[str], list[str]]:
-    """Return pieces of torch's C++ headers to train on, and pieces of other headers. No rule was tuned on them."""
+def header_files() -> list[Path]:
     root = Path(torch.__file__).parent / "include"
-    files = sorted(path for folder in ("c10", "torch") for path in (root / folder).rglob("*.h"))
+    return sorted(path for folder in ("c10", "torch") for path in (root / folder).rglob("*.h"))
+
+
+def split_pieces(files: list[Path]) -> tuple[list[str], list[str]]:
+    """Return pieces of nine files in ten to train on, and pieces of the other files."""
+    files = list(files)
     random.Random(0).shuffle(files)
     return pieces_of(files[len(files) // 10 :]), pieces_of(files[: len(files) // 10])
+
+
+def train_tokenizer(pieces: list[str], folder: Path) -> Callable[[str], Iterable[int]]:
+    """Save a tokenizer for the model `prose` in the folder, and return its function from text to ids."""
+    end = "<|endoftext|>"
+    tokenizer = ByteLevelBPETokenizer()
+    tokenizer.train_from_iterator(pieces, vocab_size=PROSE["vocab_size"], special_tokens=[end], show_progress=False)
+    folder.mkdir()
+    tokenizer.save(str(folder / "tokenizer.json"))
+    config = {"tokenizer_class": "PreTrainedTokenizerFast", "eos_token": end}
+    (folder / "tokenizer_config.json").write_text(json.dumps(config))
+    return lambda text: tokenizer.encode(text).ids
 
 
 def pieces_of(files: list[Path]) -> list[str]:
@@ -110,19 +143,20 @@ def next_token_loss(model: nn.Module, rows: torch.Tensor) -> torch.Tensor:
 
 
 @torch.no_grad()
-def score(model: nn.Module, unseen: list[str]) -> float:
-    """Return the loss in nats per byte, on sequences from all over the pieces."""
-    every_row = torch.tensor(list("".join(unseen).encode())).unfold(0, LENGTH, LENGTH)
+def score(model: nn.Module, unseen: list[str], encode: Callable[[str], Iterable[int]] = str.encode) -> float:
+    """Return the loss in nats per token, on sequences from all over the pieces."""
+    every_row = torch.tensor(list(encode("".join(unseen)))).unfold(0, LENGTH, LENGTH)
     rows = every_row[:: max(1, len(every_row) // SCORED_ROWS)][:SCORED_ROWS]
     return round(fmean(next_token_loss(model.eval(), some).item() for some in rows.split(32)), 4)
 
 
-def manifest_of(arm: Arm, seed: int, corpus: Path) -> RunManifest:
-    """Return what `init --tokens` writes, with a smaller step."""
+def manifest_of(arm: Arm, seed: int, corpus: Path, tokenizer: str) -> RunManifest:
+    """Return what `init` writes for the arm's tokens and step time, with a smaller step. It knows no link."""
     model = ModelSpec(config=MODELS[arm.model], seed=seed)
     parameters = sum(each.numel() for each in build_model(model).parameters())
     size = corpus.stat().st_size
-    base = RunManifest(model=model, data=DataSpec(source=str(corpus), seed=seed))
+    data = DataSpec(source=str(corpus), tokenizer=tokenizer, seed=seed, num_shares=max(8, arm.machines))
+    base = RunManifest(model=model, data=data)
     chosen = choose_settings(base, parameters, size, on_gpu=False, wishes=RecipeOptions(tokens=10**9))
     chosen = replace(
         chosen,
@@ -134,7 +168,7 @@ def manifest_of(arm: Arm, seed: int, corpus: Path) -> RunManifest:
     recipe = Recipe(
         manifest=chosen, parameters=parameters, corpus_bytes=size, corpus_tokens=size, on_gpu=False, has_own_budget=True
     )
-    return recipe.adaptive_manifest()
+    return fit_fragments(recipe, math.inf, STEP_MS / 1000).adaptive_manifest()
 
 
 def train_fleet(arm: Arm, manifest: RunManifest, seed: int) -> tuple[nn.Module, dict[str, Any]]:
@@ -143,7 +177,8 @@ def train_fleet(arm: Arm, manifest: RunManifest, seed: int) -> tuple[nn.Module, 
     scale = sum(each.numel() for each in model.parameters()) / REAL_PARAMETERS
     up, down, delay_ms = LINKS[arm.links]
     machine = TrainingMachine(step_ms=STEP_MS, up_mbit=scale * up, down_mbit=scale * down, delay_ms=delay_ms)
-    fleet = TrainingFleet(machines=tuple(replace(machine, batch_size=ranks * arm.rows) for ranks in arm.ranks))
+    machines = tuple(replace(machine, batch_size=ranks * arm.rows) for ranks in arm.ranks)
+    fleet = TrainingFleet(machines=machines, syncer_mbit=scale * arm.syncer)
     simulation = Simulation(manifest, fleet, seed, num_points=1)
     outcome = simulation.run()
     layout = simulation.world.layout
@@ -152,7 +187,8 @@ def train_fleet(arm: Arm, manifest: RunManifest, seed: int) -> tuple[nn.Module, 
     plan = [each.entry.plan for each in outcome.syncer.chain if isinstance(each.entry, PlanChange)][-1]
     commits = outcome.syncer.core.ledger.num_commits
     seconds = outcome.curve[-1].virtual_ms / 1000 + commits * ROUND_OVERHEAD_S
-    last = {name: getattr(plan, name) for name in ("interval_steps", "learning_rate", "mu", "is_sparse_up")}
+    names = ("interval_steps", "learning_rate", "mu", "is_sparse_up", "is_sparse_down")
+    last = {name: getattr(plan, name) for name in names}
     return model, {"seconds": round(seconds), "commits": commits, "plan": last}
 
 
@@ -162,7 +198,7 @@ def train_plainly(arm: Arm, manifest: RunManifest) -> tuple[nn.Module, dict[str,
     optimizer = make_optimizer(model, inner)
     data = replace(manifest.data, batch_size=arm.machines * arm.rows, num_shares=1)
     batches = batches_for(model, data, share=0, dealt=True)
-    steps = round(arm.budget * STEPS)
+    steps = arm.steps
     peak = inner.learning_rate * math.sqrt(arm.machines)
     for step in range(steps):
         for group in optimizer.param_groups:
@@ -174,17 +210,20 @@ def train_plainly(arm: Arm, manifest: RunManifest) -> tuple[nn.Module, dict[str,
     return model, {"seconds": steps * STEP_MS / 1000}
 
 
-def measure(arm: Arm, seed: int) -> dict[str, Any]:
+def measure(arm: Arm, seed: int, prose: Path | None = None) -> dict[str, Any]:
     torch.set_num_threads(1)
     began = time.process_time()
-    pieces, unseen = header_pieces()
+    is_prose = arm.model == "prose"
+    pieces, unseen = split_pieces(sorted(prose.glob("*.txt")) if prose and is_prose else header_files())
     with tempfile.TemporaryDirectory() as folder:
         corpus = Path(folder) / "corpus.jsonl"
         corpus.write_text("".join(json.dumps({"text": piece}) + "\n" for piece in pieces))
-        manifest = manifest_of(arm, seed, corpus)
+        tokenizer = Path(folder) / "tokenizer"
+        encode = train_tokenizer(pieces, tokenizer) if is_prose else str.encode
+        manifest = manifest_of(arm, seed, corpus, str(tokenizer) if is_prose else "bytes")
         is_fleet = len(arm.ranks) > 1 and not arm.parallel
         model, figures = train_fleet(arm, manifest, seed) if is_fleet else train_plainly(arm, manifest)
-    figures |= {"loss": score(model, unseen), "cpu_s": round(time.process_time() - began)}
+    figures |= {"loss": score(model, unseen, encode), "cpu_s": round(time.process_time() - began)}
     return {"version": __version__, "arm": asdict(arm), "seed": seed, **figures}
 
 
@@ -206,7 +245,7 @@ def table(path: Path) -> list[str]:
         alone: dict[float, float] = defaultdict(lambda: math.inf)
         for other, others in runs.items():
             if other.ranks == [1] and other.model == arm.model and others.keys() >= rows.keys():
-                seconds = other.budget * STEPS * STEP_MS / 1000
+                seconds = other.steps * STEP_MS / 1000
                 alone[seconds] = min(alone[seconds], fmean(others[seed]["loss"] for seed in rows))
         loss = fmean(row["loss"] for row in rows.values())
         seconds = fmean(row["seconds"] for row in rows.values())
@@ -224,9 +263,12 @@ def main() -> None:
     parser.add_argument("--seeds", type=int, nargs="+", default=[1])
     parser.add_argument("--jobs", type=int, default=2)
     parser.add_argument("--results", type=Path, default=RESULTS)
+    parser.add_argument("--prose", type=Path, metavar="FOLDER")
     options = parser.parse_args()
+    if options.prose is None and any(arm.model == "prose" for arm in options.arms):
+        parser.error("model=prose needs --prose FOLDER")
     with ProcessPoolExecutor(options.jobs) as pool:
-        started = [pool.submit(measure, arm, seed) for seed in options.seeds for arm in options.arms]
+        started = [pool.submit(measure, arm, seed, options.prose) for seed in options.seeds for arm in options.arms]
         for each in as_completed(started):
             with options.results.open("a") as results:
                 print(json.dumps(each.result()), file=results)

@@ -27,7 +27,7 @@ in {seconds} s, {present} volunteers were present and {training} training on ave
 loss on unseen text: {loss}, after {tokens:,} tokens
 worth beside one machine at its best rate: {worth}
 worth beside one machine at the default rate: {worth_at_default_rate}
-worth as status claimed it, in the median: {claimed_worth}
+worth as status claimed it: {claimed_worth} in the median, and {claimed_worth_mean} in the mean over the run
 trained tokens merged: {merged_percent}%
 first merge of newcomers: {newcomer_s} s in the median, and never for {newcomers_unmerged} of {newcomers}
 first merge of returners, in seconds (None is never): {returner_s}

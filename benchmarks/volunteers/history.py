@@ -7,7 +7,7 @@ import re
 from collections import Counter
 from itertools import accumulate, pairwise
 from pathlib import Path
-from statistics import median
+from statistics import fmean, median
 from typing import Any, NamedTuple
 
 from benchmarks.volunteers.machines import console_lines
@@ -61,6 +61,7 @@ def plan_figures(statuses: list[Status]) -> dict[str, Any]:
     claims = [claim for each in planned if (claim := _claimed_worth(each["plan"]))]
     return {
         "claimed_worth": round(median(claims), 2) if claims else None,
+        "claimed_worth_mean": round(fmean(_claimed_worth(each["plan"]) or 1.0 for each in planned), 2),
         "rate_jump_percent": round(100 * max(jumps, default=0), 1),
         "plan_changes": _changes(list(zip(*series.values(), strict=True))),
         "plan": {
