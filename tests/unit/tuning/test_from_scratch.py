@@ -138,7 +138,7 @@ def test_newcomers_count_only_once_they_train():
 def test_the_rate_moves_gradually_to_a_fleet_that_stays_and_says_why(before, after):
     fleet = settled([1] * before)
     fleet.speeds = dict.fromkeys(range(after), 1)
-    history = [fleet.rules, *fleet.work(BUDGET * 3 // 4, sweeps=80)]
+    history = [fleet.rules, *fleet.work(2 * BUDGET, sweeps=80)]
     rates = [each.inner.learning_rate for each in history]
     assert max(max(pair) / min(pair) for pair in pairwise(rates)) < 1.11
     assert rates[-1] == pytest.approx(min(2.5, after**0.5) * RATE, rel=0.1)
