@@ -273,8 +273,8 @@ class SimLearnerProcess(TrainingProcess):
 
     def _download_bytes_per_s(self) -> int:
         """Return the link's rate as a real learner measures it: without round trips and the wait in its own queue."""
-        sizes, times_ms = zip(*self._downloads, strict=True)
-        return 1000 * sum(sizes) // max(1, sum(times_ms))
+        num_bytes = sum(size for size, _ in self._downloads)
+        return 1000 * num_bytes // max(1, sum(ms for _, ms in self._downloads))
 
     # ---- effects
 
