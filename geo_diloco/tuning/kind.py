@@ -40,8 +40,8 @@ class RunKind(ABC):
     """The planning rules of one kind of run, for the rules that are in force."""
 
     sparse_costs: ClassVar[SparseCosts] = USUAL_SPARSE_COSTS
-    load_max: ClassVar[float] = LOAD_MAX
-    """The largest part of the time for which a link should be busy."""
+    upload_load_max: ClassVar[float] = LOAD_MAX
+    """The largest part of the time for which uploads should keep a link busy."""
     growth_max: ClassVar[float] = inf
     """After the first sweep, the interval grows by at most this factor in each."""
     awaits_return: ClassVar[bool] = False
@@ -121,7 +121,7 @@ class RunKind(ABC):
             ups=(CodecSpec(name=adaptive.codec_up), PLANNED_CODEC) if adaptive.codec_up else (rules.codec_up,),
             downs=(CodecSpec(name=adaptive.codec_down), PLANNED_CODEC) if adaptive.codec_down else (rules.codec_down,),
             sparse_costs=self.sparse_costs,
-            load_max=self.load_max,
+            upload_load_max=self.upload_load_max,
             is_interval_fixed=adaptive.interval_steps is None,
             lets_learners_thin=bool(rules.codec_up_choices) and not adaptive.codec_up,
         )

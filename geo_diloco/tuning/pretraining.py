@@ -45,7 +45,8 @@ ETA_CHANGE_MIN = 1.3
 class Pretraining(QualityRun):
     costs = Costs(merge=7.5, power=0.75, sparse=SparseCosts(up=1.3, down=1.5, both=1.3 * 1.5))
     sparse_costs = costs.sparse
-    load_max = 0.85
+    upload_load_max = 0.85
+    """A slower uplink only sends less, whereas a downlink needs room for its learner to catch up."""
 
     def keeper(self, fleet: FleetView, settled_at: MonoMs) -> BudgetKeeper:
         return _UsualFleetKeeper(fleet, settled_at, self.costs)

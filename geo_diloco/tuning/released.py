@@ -91,7 +91,7 @@ class ReleasedPretraining(Pretraining):
 
     costs = Costs(merge=3.5, power=0.5, sparse=SparseCosts(up=3.5, down=3.5, both=4.0))
     sparse_costs = costs.sparse
-    load_max = LOAD_MAX
+    upload_load_max = LOAD_MAX
 
     def keeper(self, fleet: FleetView, settled_at: MonoMs) -> BudgetKeeper:
         return _PresentFleetKeeper(fleet, settled_at, self.costs)

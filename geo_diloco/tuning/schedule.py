@@ -64,8 +64,8 @@ class Job:
     downs: tuple[CodecSpec, ...]
     """The codecs to choose from: the manifest's, and `PLANNED_CODEC` if the run allows it."""
     sparse_costs: SparseCosts = USUAL_SPARSE_COSTS
-    load_max: float = LOAD_MAX
-    """The largest part of the time for which a link should be busy."""
+    upload_load_max: float = LOAD_MAX
+    """The largest part of the time for which uploads should keep a link busy."""
     is_interval_fixed: bool = False
     lets_learners_thin: bool = False
     """Whether slow uplinks are left to the learners' own choice of codec."""
@@ -120,8 +120,8 @@ def schedule_with(job: Job, links: FleetLinks, up: CodecSpec, down: CodecSpec) -
     download = links.download(job.num_bytes(down))
     round_s = ROUND_TRIPS * links.round_trip_s + (upload.seconds + job.merge_s + download.seconds) / job.num_fragments
     loads = [
-        _Need(upload.seconds / job.load_max, "uplinks", upload.is_at_servers),
-        _Need(download.seconds / job.load_max, "downlinks", download.is_at_servers),
+        _Need(upload.seconds / job.upload_load_max, "uplinks", upload.is_at_servers),
+        _Need(download.seconds / LOAD_MAX, "downlinks", download.is_at_servers),
         _Need(job.merge_s / LOAD_MAX, "merging", True),
     ]
     overhead = _Need(min(overhead_s(job) / OVERHEAD_MAX, job.overhead_steps_max * job.step_s), "overhead")

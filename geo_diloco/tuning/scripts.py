@@ -1,3 +1,7 @@
+"""The rules of a script run, whose learners keep their own step and rate (docs/design/planning.md)."""
+
+from __future__ import annotations
+
 from collections.abc import Mapping
 from dataclasses import replace
 from math import inf
