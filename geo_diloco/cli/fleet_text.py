@@ -28,6 +28,7 @@ from geo_diloco.tuning.links import FleetLinks
 from geo_diloco.tuning.quality import FACTOR_MAX, FleetSize
 from geo_diloco.tuning.schedule import LOAD_MAX, best_schedule, closing_s
 from geo_diloco.tuning.sharing import MERGES_ENOUGH, STEPS_ENOUGH
+from geo_diloco.tuning.tuner import SHORTEN_BELOW
 from geo_diloco.tuning.worth import Worth, worth_of
 
 _ADD_SERVER = (
@@ -80,6 +81,11 @@ def _estimate(recipe: Recipe, step_seconds: float, links: FleetLinks) -> _Estima
     server = ServerPlan(recipe=recipe, layout=run_layout(recipe.manifest), step_seconds=step_seconds)
     job = replace(job, merge_s=server.with_learners(links.learners).merge_seconds())
     schedule = best_schedule(job, links)
+    first_steps = rules.sync.interval_steps
+    is_dense = not (schedule.is_sparse_up or schedule.is_sparse_down)
+    is_near_first = SHORTEN_BELOW * first_steps <= schedule.interval_steps < first_steps
+    if rules.is_from_scratch and is_dense and is_near_first:  # the syncer makes no change that is so small
+        schedule = schedule._replace(interval_steps=first_steps)
     kind = kind_of(rules)
     plan = kind.with_schedule(plan, schedule)
     size = FleetSize.of([1.0] * links.learners, plan.step_samples)
