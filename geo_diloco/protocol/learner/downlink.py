@@ -5,7 +5,7 @@ reached, so it contributes nothing, and its step times do not show why. Rates ar
 continuously waiting, because only then does the link run at its full speed.
 
 Updates also wait for mirrors and for other downloads, so their own pace understates the link. A real peer therefore
-measures its link over all downloads, and that rate takes precedence. Simulated peers and older tapes do not have it.
+measures its link over all downloads, and that rate takes precedence. The protocol simulator and older tapes lack it.
 """
 
 from __future__ import annotations
