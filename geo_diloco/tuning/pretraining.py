@@ -52,11 +52,14 @@ class Pretraining(QualityRun):
         return _UsualFleetKeeper(fleet, settled_at, self.costs)
 
     def with_horizon(self, fleet: FleetView) -> FleetView:
-        """Give a run without a budget the usual one to plan for. Its cooldown or extension then changes no plan."""
         if not self._lacks_budget():
             return fleet
-        stop = StopSpec(tokens=TOKENS_PER_PARAMETER * fleet.num_elements)
-        return replace(fleet, rules=replace(fleet.rules, stop=stop), progress=0.0)
+        return replace(fleet, rules=self.budgeted_rules(fleet.num_elements), progress=0.0)
+
+    def budgeted_rules(self, num_elements: int) -> RunRules:
+        """Give a run without a budget the usual one to plan for. Its cooldown or extension then changes no plan."""
+        usual = StopSpec(tokens=TOKENS_PER_PARAMETER * num_elements)
+        return replace(self.rules, stop=usual) if self._lacks_budget() else self.rules
 
     def _lacks_budget(self) -> bool:
         return self.rules.is_open_ended or not self.rules.stop.tokens
@@ -146,7 +149,8 @@ class _UsualFleetKeeper(PretrainingKeeper):
         """The trained tokens that `_usual` covers."""
         self._present_share = 1.0
         """The learners that train now, over the usual ones."""
-        self._is_rate_moving = False
+        self._rate_target: float | None = None
+        """Where the owner was told that the rate is moving, until it gets there."""
         self._rate = Wish(sweeps=1, is_patient=True)
         self._momentum = Wish(sweeps=1)
 
@@ -215,12 +219,15 @@ class _UsualFleetKeeper(PretrainingKeeper):
         wanted = self._learning_rate(plan, rules, wide_step_factor(rules, shape, OWN_RATE_STEPS / interval))
         if not fleet.has_begun:
             return replace(plan, learning_rate=wanted)
-        if not self._rate.is_due(self._is_rate_moving or differs(wanted, rate, RATE_STEP_MAX), fleet, now):
+        target = self._rate_target
+        is_wrong = target is not None or differs(wanted, rate, RATE_STEP_MAX)
+        if not self._rate.is_due(is_wrong, fleet, now):
             return plan
-        if not self._is_rate_moving:
-            self.rate_note = _rate_note(rate, wanted, shape, interval)
-        moved = rounded(min(max(wanted, rate / RATE_STEP_MAX), rate * RATE_STEP_MAX))
-        self._is_rate_moving = moved != wanted
+        if target is None or differs(wanted, target, RATE_STEP_MAX):
+            target = wanted
+            self.rate_note = _rate_note(rate, target, shape, interval) if target != rate else ""
+        moved = rounded(min(max(target, rate / RATE_STEP_MAX), rate * RATE_STEP_MAX))
+        self._rate_target = None if moved == target else target
         return replace(plan, learning_rate=moved)
 
 
@@ -245,6 +252,6 @@ def wide_step_factor(rules: RunRules, shape: FleetShape, raised_by: float) -> fl
 
 def _rate_note(rate: float, wanted: float, shape: FleetShape, interval: float) -> str:
     return (
-        f"the peak learning rate {'rises' if wanted > rate else 'falls'} gradually from {rate:g} to about {wanted:g}, "
-        f"which suits the usual {shape.size.learners:.1f} learners and a merge every {interval:.0f} steps"
+        f"the peak learning rate {'rises' if wanted > rate else 'falls'} gradually from {rate:g} to {wanted:g}, "
+        f"to suit the recent average of {shape.size.learners:.1f} learners and {interval:.0f} steps between merges"
     )

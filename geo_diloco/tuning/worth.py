@@ -24,7 +24,8 @@ class Worth(NamedTuple):
 
 
 def worth_of(rules: RunRules, plan: FleetPlan, size: FleetSize, *, learners: float, num_elements: int) -> Worth:
-    """Requires a budget. The newest model of the costs also judges the runs of earlier releases."""
+    """The newest model of the costs also judges the runs of earlier releases."""
+    rules = Pretraining(rules).budgeted_rules(num_elements)
     shape = Pretraining(rules).shape(plan, size)
     return Worth(learners / shape.token_factor, _unmeasured(rules, shape, num_elements))
 

@@ -309,7 +309,9 @@ class ListeningNode(Node):
                 driver.feed(proposal)
             if note := tuner.take_rate_note():
                 hold = "geo-diloco amend RUN_DIR --set learning_rate=RATE"
-                self.ctx.log.note("plan", f"{note}. The owner can hold it still with `{hold}`")
+                is_surprising = self.core.rules.inner.schedule == "constant"
+                text = f"{note}. The owner can hold it still with `{hold}`"
+                self.ctx.log.note("rate", text, level="warning" if is_surprising else "info")
 
     async def _report_moving_bytes(self) -> None:
         """Keep the closing rounds waiting while transfers make progress."""

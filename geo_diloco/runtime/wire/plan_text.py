@@ -42,6 +42,8 @@ def plan_fields(status: PeerStatus) -> dict[str, Any] | None:
     learners = [each for each in status.learners if each.connected]
     step, is_split_fully = _step_text(rules, plan, learners)
     step += f" at a peak learning rate of {rules.inner.learning_rate:g}"
+    if rules.plans_for_usual_fleet and rules.adaptive.learning_rate is not None:
+        step += " (it follows the usual number of learners, and how often they merge)"
     if rules.script is not None:
         step = f"the script's steps, with an outer rate of {rules.outer.eta:g} and momentum {rules.outer.mu:g}"
         is_split_fully = False
@@ -61,7 +63,7 @@ def plan_fields(status: PeerStatus) -> dict[str, Any] | None:
         text += f". {sentence[0].upper()}{sentence[1:]}"
     if plan.resting:
         text += f". {len(plan.resting)} learner(s) rest, since they would not bring the end nearer"
-    size = _size(status, _working(status))
+    size = _size(_working(status)) if rules.stop.tokens else None
     token_factor = kind.shape(plan, size).token_factor if size and isinstance(kind, QualityRun) else 1.0
     worth = _worth(status)
     return {
@@ -92,7 +94,7 @@ def speed_up_text(worth: Worth) -> str:
 
 def _worth(status: PeerStatus) -> Worth | None:
     working = _working(status)
-    size = _size(status, working)
+    size = _size(working)
     if status.plan is None or size is None or len(working) < 2 or not status.rules.is_from_scratch:
         return None
     used = used_share([(each.step_tokens, each.step_time_us / 1e6) for each in working])
@@ -131,8 +133,8 @@ def _working(status: PeerStatus) -> list[LearnerStatus]:
     return [each for each in measured if each.peer not in resting]
 
 
-def _size(status: PeerStatus, working: Sequence[LearnerStatus]) -> FleetSize | None:
-    if not (status.rules.stop.tokens and working):
+def _size(working: Sequence[LearnerStatus]) -> FleetSize | None:
+    if not working:
         return None
     rates = [each.step_tokens / each.step_time_us for each in working]
     usual = median_low(rates)

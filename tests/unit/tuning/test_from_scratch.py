@@ -144,7 +144,7 @@ def test_the_rate_moves_gradually_to_a_fleet_that_stays_and_says_why(before, aft
     assert rates[-1] == pytest.approx(min(2.5, after**0.5) * RATE, rel=0.1)
     assert history[-1].outer.eta == 1
     assert ("rises" if after > before else "falls") in fleet.tuner.keeper.rate_note
-    assert "learners and a merge every" in fleet.tuner.keeper.rate_note
+    assert f"to {rates[-1]:g}, to suit the recent average of" in fleet.tuner.keeper.rate_note
 
 
 def test_a_run_without_an_end_follows_its_fleet_beyond_the_usual_budget():
@@ -211,6 +211,13 @@ def test_the_status_says_what_the_fleet_is_worth():
     assert plan_fields(status)["worth"] < 0.9 * 8 / plan_fields(status)["token_factor"]
     status.learners = status.learners[:1]
     assert (worth_text(status), plan_fields(status)["worth"]) == ("", None)
+
+
+def test_a_run_without_an_end_has_the_worth_of_one_with_the_usual_budget():
+    planned = replace(rules_of(), stop=StopSpec(tokens=20 * PARAMETERS))
+    endless = replace(planned, stop=StopSpec(), is_open_ended=True)
+    worths = [plan_fields(status_of(Sites([1] * 4, each, **HOME), PARAMETERS))["worth"] for each in (planned, endless)]
+    assert 1 < worths[0] == worths[1] < 4
 
 
 @pytest.mark.parametrize(
