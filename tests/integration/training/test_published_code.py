@@ -5,6 +5,7 @@ They run in this process, which saves their imports. A snippet's free names get 
 
 import gc
 import json
+import re
 import runpy
 import sys
 import textwrap
@@ -57,7 +58,7 @@ def covers(*names):
 
 
 def test_every_example_and_snippet_has_a_test():
-    assert {*SNIPPETS, "talk.py", *(path.name for path in EXAMPLES.glob("[0-9]*.py"))} == COVERED
+    assert {*SNIPPETS, "talk.py", "reference.py", *(path.name for path in EXAMPLES.glob("[0-9]*.py"))} == COVERED
 
 
 def run(name, *arguments, **given):
@@ -349,3 +350,11 @@ def test_an_export_is_used(name, exports, monkeypatch, capsys):
     monkeypatch.setattr("builtins.input", lambda prompt: next(typed))
     run(name, *(["my-model"] if name == "talk.py" else []))
     assert capsys.readouterr().out
+
+
+@covers("reference.py")
+def test_the_algorithm_in_one_file_learns(name, capsys):
+    """It uses no accelerator. tests/sim/test_reference.py compares it with the package."""
+    run(name)
+    losses = [float(loss) for loss in re.findall(r"held-out loss (\S+)", capsys.readouterr().out)]
+    assert losses[-1] < 0.6 * losses[0], losses
