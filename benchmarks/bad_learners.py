@@ -20,13 +20,13 @@ from geo_diloco import __version__
 from geo_diloco.config import changed_manifest
 from geo_diloco.manifest import ModelSpec, RunManifest
 from geo_diloco.manifest.codecs import CODECS, DEFAULT_CODEC
+from geo_diloco.models.hub import with_config
 from geo_diloco.sim.train.arms import arms_from, base_manifest
 from geo_diloco.sim.train.behaviour import parse_behaviour
 from geo_diloco.sim.train.comparison import run_arm
 from geo_diloco.sim.train.fleet import TrainingFleet, TrainingMachine
 from geo_diloco.sim.train.result_store import ResultStore
 from geo_diloco.sim.train.results import ArmResult
-from geo_diloco.training.models.hub import with_config
 
 SECONDS = 32
 PRETRAINED_SECONDS = 13

@@ -16,11 +16,11 @@ import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from geo_diloco.common.observability import EventLog
+from geo_diloco.data.chat.prompting import Prompting
+from geo_diloco.planning.request import RunRequest
 from geo_diloco.tools.answers.evaluation import Prediction, predict
 from geo_diloco.tools.answers.models import ChatOpener, FoundModel
 from geo_diloco.tools.answers.questions import Question, QuestionFile
-from geo_diloco.tools.planning.request import RunRequest
-from geo_diloco.training.chat.prompting import Prompting
 
 MAX_TOKENS = 256
 

@@ -25,7 +25,7 @@ import torch
 import transformers
 
 from geo_diloco.common.general_prompts import GENERAL_QUESTIONS, answered_rightly
-from geo_diloco.tools.planning.data_keys import source_path
+from geo_diloco.planning.data_keys import source_path
 
 CHATS = Path(source_path("example"))
 RATE = 1e-3

@@ -27,12 +27,12 @@ import torch
 from geo_diloco.cli.gguf import converter_for
 from geo_diloco.common.observability import EventLog, size_text
 from geo_diloco.common.scoring import interval_text, is_exact
+from geo_diloco.data.chat.prompting import Prompting
+from geo_diloco.models.gguf.converter import GGUF_FILE
+from geo_diloco.planning.request import RunRequest
 from geo_diloco.tools.answers.evaluation import predict
 from geo_diloco.tools.answers.models import ChatOpener
 from geo_diloco.tools.answers.questions import Question, QuestionFile
-from geo_diloco.tools.planning.request import RunRequest
-from geo_diloco.training.chat.prompting import Prompting
-from geo_diloco.training.gguf.converter import GGUF_FILE
 
 SLOTS = 4
 CONTEXT_TOKENS = 2048

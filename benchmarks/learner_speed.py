@@ -25,10 +25,10 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 import geo_diloco
 from geo_diloco.bench.harness.runs import start_founder
 from geo_diloco.demo.processes import Children
+from geo_diloco.learner.loop.builtin import train
 from geo_diloco.manifest import DataSpec, EvalSpec, LoraSpec, ModelSpec, RunManifest, StopSpec, SyncSpec
 from geo_diloco.node.machine.memory import resident_memory
 from geo_diloco.node.resources.estimates import estimate
-from geo_diloco.training.loop.builtin import train
 
 
 def run_learner(options: argparse.Namespace, ends: list[float]) -> dict[str, Any]:

@@ -28,12 +28,13 @@ from geo_diloco.numerics.fragments import layout_from_module
 from geo_diloco.protocol.effects import ApplyUpdate, CheckContribution, Merge, MergeInput
 from geo_diloco.protocol.messages import BlobRef, ContributionId
 from geo_diloco.runtime.outer_state import OuterState
-from geo_diloco.training.lifecycle.divergence import is_finite
 
 try:
-    from geo_diloco.training.learner.replica import Replica
+    from geo_diloco.learner.lifecycle.divergence import is_finite
+    from geo_diloco.learner.replica import Replica
 except ImportError:  # an older baseline
-    from geo_diloco.training.replica import Replica
+    from geo_diloco.training.learner.replica import Replica  # a released path
+    from geo_diloco.training.lifecycle.divergence import is_finite  # a released path
 
 try:
     from geo_diloco.numerics.codecs.fragment import decode_fragment, encode_fragment

@@ -12,11 +12,11 @@ from collections.abc import Callable
 
 import torch
 
+from geo_diloco.learner.loop.builtin import make_optimizer, training_loss
+from geo_diloco.learner.state.muon import hidden_matrices
 from geo_diloco.manifest import InnerSpec, ModelSpec
-from geo_diloco.training.loop.builtin import make_optimizer, training_loss
-from geo_diloco.training.models.builder import build_model
-from geo_diloco.training.planning.presets import demo_model_config
-from geo_diloco.training.state.muon import hidden_matrices
+from geo_diloco.models.builder import build_model
+from geo_diloco.planning.recipes.presets import demo_model_config
 
 BFLOAT16_WIDTH_MAX = 128
 """Wider layers take too long where bfloat16 is emulated."""

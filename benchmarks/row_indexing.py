@@ -16,9 +16,9 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any
 
+from geo_diloco.data.index import FileList, IndexBuilder
+from geo_diloco.data.sources import Location, discover
 from geo_diloco.manifest import ChatSpec, DataSpec, RowSpec
-from geo_diloco.training.data.index import FileList, IndexBuilder
-from geo_diloco.training.data.sources import Location, discover
 
 CASES: dict[str, tuple[int | None, dict[str, Any]]] = {
     "named columns": (None, {"prompt_field": "asked", "answer_field": "told"}),

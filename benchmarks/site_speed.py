@@ -71,12 +71,12 @@ def emulate_device() -> None:
     import torch
     from transformers.models.llama.modeling_llama import LlamaDecoderLayer
 
+    from geo_diloco.devices.memory import local_part
+    from geo_diloco.learner.distributed.parallel import ParallelPasses
+    from geo_diloco.learner.evaluation import requested
+    from geo_diloco.learner.loop import builtin
+    from geo_diloco.learner.state import muon
     from geo_diloco.protocol.events import EvaluationOffered
-    from geo_diloco.training.distributed.parallel import ParallelPasses
-    from geo_diloco.training.evaluation import requested
-    from geo_diloco.training.lifecycle.memory import local_part
-    from geo_diloco.training.loop import builtin
-    from geo_diloco.training.state import muon
 
     noise = 1e-4 * torch.randn(1 << 22)
     steps = 0
@@ -108,7 +108,7 @@ def emulate_device() -> None:
 
 def run_command() -> None:
     from geo_diloco.__main__ import main as command
-    from geo_diloco.training.loop import builtin
+    from geo_diloco.learner.loop import builtin
 
     step = builtin.optimizer_step
     builtin.optimizer_step = lambda *arguments, **options: note_step() or step(*arguments, **options)

@@ -31,10 +31,10 @@ from geo_diloco.bench.harness.runs import long_demo
 from geo_diloco.demo.processes import Children, LoggedFailure
 from geo_diloco.errors import GeoDilocoError
 from geo_diloco.manifest import EvalSpec, RunManifest, StopSpec
+from geo_diloco.models.builder import run_layout
 from geo_diloco.runtime.storage.chain import read_entries
 from geo_diloco.tape import summarize_tokens
 from geo_diloco.tape.figures import token_figures
-from geo_diloco.training.models.builder import run_layout
 
 GROWTH_MAX = 0.05
 WARM_UP_SHARE = 0.25

@@ -25,11 +25,11 @@ from trl import SFTConfig, SFTTrainer
 
 from benchmarks.chat_tuning import command
 from geo_diloco.config import load_manifest
-from geo_diloco.training.chat.batch import IGNORED, MaskedBatch
-from geo_diloco.training.chat.packing import START, TRAINED
-from geo_diloco.training.loop.builtin import accumulate_gradients
-from geo_diloco.training.models.kernels import fast_kernels
-from geo_diloco.training.models.lora import add_adapters
+from geo_diloco.data.chat.batch import IGNORED, MaskedBatch
+from geo_diloco.data.chat.packing import START, TRAINED
+from geo_diloco.learner.loop.builtin import accumulate_gradients
+from geo_diloco.models.kernels import fast_kernels
+from geo_diloco.models.lora import add_adapters
 
 aten = torch.ops.aten
 CPU_ATTENTION = {

@@ -32,7 +32,7 @@ def run_command_line(steps: Path) -> None:
     from geo_diloco.__main__ import main
 
     if sys.argv[1] == "join":
-        from geo_diloco.training.learner.step import Learner
+        from geo_diloco.learner.step import Learner
 
         step = Learner.step
 

@@ -21,11 +21,11 @@ from geo_diloco.version import __version__ as __version__
 if TYPE_CHECKING:
     from geo_diloco.config import PeerConfig, load_manifest
     from geo_diloco.errors import GeoDilocoError
+    from geo_diloco.learner.step import Learner
     from geo_diloco.manifest import RunManifest
+    from geo_diloco.models.builder import model_factory
     from geo_diloco.node import Peer, fetch_status, found, join
     from geo_diloco.runtime.wire.invite import Invite
-    from geo_diloco.training.learner.step import Learner
-    from geo_diloco.training.models.builder import model_factory
 
 __all__ = [
     "GeoDilocoError",
@@ -44,7 +44,7 @@ __all__ = [
 _HOMES = {
     "GeoDilocoError": "errors",
     "Invite": "runtime.wire.invite",
-    "Learner": "training.learner.step",
+    "Learner": "learner.step",
     "Peer": "node",
     "PeerConfig": "config",
     "RunManifest": "manifest",
@@ -52,7 +52,7 @@ _HOMES = {
     "found": "node",
     "join": "node",
     "load_manifest": "config",
-    "model_factory": "training.models.builder",
+    "model_factory": "models.builder",
 }
 
 

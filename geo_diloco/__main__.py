@@ -46,11 +46,11 @@ def _run_command() -> None:
 
         LeaveDeadline.covers_exit = True
     if sys.argv[1:2] in (["join"], ["finetune"]):
-        from geo_diloco.training.lifecycle.imports import own_collector
+        from geo_diloco.common.imports import own_collector
 
         own_collector()
     if sys.argv[1:2] == ["finetune"]:
-        from geo_diloco.training.lifecycle.spinning import spin_settings
+        from geo_diloco.devices.spinning import spin_settings
 
         os.environ.update(spin_settings())
     if "--gguf" in sys.argv:

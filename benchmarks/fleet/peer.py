@@ -23,9 +23,9 @@ from geo_diloco.__main__ import main
 from geo_diloco.config import peer_config_from
 from geo_diloco.groups import learner, process
 from geo_diloco.groups.runs.serving import ServedRun
+from geo_diloco.learner.loop import builtin
 from geo_diloco.manifest import RunManifest
 from geo_diloco.runtime.bootstrap.relay import server
-from geo_diloco.training.loop import builtin
 
 PRELOADED = [
     "benchmarks.fleet.peer",
@@ -33,7 +33,7 @@ PRELOADED = [
     "geo_diloco.node.api.founder",
     "geo_diloco.node.api.peer",
     "geo_diloco.tools.admin.export",
-    "geo_diloco.training.planning.recipe",
+    "geo_diloco.planning.recipes.recipe",
     "peft",
     "torch._dynamo",
     "transformers.models.gpt_neox.modeling_gpt_neox",

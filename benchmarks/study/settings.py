@@ -6,7 +6,7 @@ them at the default.
 
 from __future__ import annotations
 
-from geo_diloco.training.planning.presets import preset_manifest
+from geo_diloco.planning.recipes.presets import preset_manifest
 
 _DEMO = preset_manifest("dense")
 DEFAULTS: dict[str, str] = {

@@ -30,18 +30,18 @@ import torch
 from tokenizers import ByteLevelBPETokenizer
 from torch import nn
 
+from geo_diloco.data.tokens import batches_for
+from geo_diloco.learner.loop.builtin import make_optimizer
 from geo_diloco.manifest import DataSpec, EvalSpec, ModelSpec, RunManifest
+from geo_diloco.models.builder import build_model
 from geo_diloco.numerics.fragments import scatter_
+from geo_diloco.planning.recipes.capacity import fit_fragments
+from geo_diloco.planning.recipes.presets import demo_model_config, preset_manifest
+from geo_diloco.planning.recipes.recipe import Recipe, RecipeOptions, choose_settings
+from geo_diloco.planning.rules.schedule import ROUND_OVERHEAD_S
 from geo_diloco.protocol.messages import PlanChange
 from geo_diloco.sim.train.fleet import TrainingFleet, TrainingMachine
 from geo_diloco.sim.train.run import Simulation
-from geo_diloco.training.data.tokens import batches_for
-from geo_diloco.training.loop.builtin import make_optimizer
-from geo_diloco.training.models.builder import build_model
-from geo_diloco.training.planning.capacity import fit_fragments
-from geo_diloco.training.planning.presets import demo_model_config, preset_manifest
-from geo_diloco.training.planning.recipe import Recipe, RecipeOptions, choose_settings
-from geo_diloco.tuning.schedule import ROUND_OVERHEAD_S
 from geo_diloco.version import __version__
 
 RESULTS = Path(__file__).with_name("worth.jsonl")

@@ -24,9 +24,9 @@ from torch import nn
 from benchmarks.volunteers.job import LENGTH, TinyJob
 from benchmarks.volunteers.worth import ALONE_RESULTS
 from geo_diloco.config import load_manifest
+from geo_diloco.learner.loop.builtin import make_optimizer
 from geo_diloco.manifest import RunManifest
-from geo_diloco.training.loop.builtin import make_optimizer
-from geo_diloco.training.models.builder import build_model
+from geo_diloco.models.builder import build_model
 from geo_diloco.version import __version__
 
 BUDGETS = (1_050_000, 2_100_000, 4_200_000, 8_400_000)

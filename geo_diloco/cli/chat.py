@@ -17,12 +17,12 @@ from geo_diloco.cli.runs import locate
 from geo_diloco.common.model_names import refuse_gguf
 from geo_diloco.common.scoring import tool_calls, without_reasoning
 from geo_diloco.errors import ConfigError, DataError
+from geo_diloco.planning.data_keys import with_line_breaks
 from geo_diloco.system.temporary import temporary_folder
 from geo_diloco.system.terminal import own_keyboard
-from geo_diloco.tools.planning.data_keys import with_line_breaks
 
 if TYPE_CHECKING:
-    from geo_diloco.training.models.conversation import ChatModel
+    from geo_diloco.models.conversation import ChatModel
 
 _INVITE_OR_HUB_NAME = re.compile(r"\s*(gd\d+-|env:)|\w[\w.-]*/[\w.-]+$")
 _YOU = "you:   "

@@ -9,7 +9,7 @@ import typer
 
 if TYPE_CHECKING:
     from geo_diloco.manifest import RunManifest
-    from geo_diloco.training.planning.inspection import SampledSource, Segments
+    from geo_diloco.planning.recipes.inspection import SampledSource, Segments
 
 OPENS, CLOSES = "[[", "]]"
 LEGEND = f"as the model sees it; the loss covers what is in {OPENS} {CLOSES}"

@@ -18,18 +18,18 @@ from geo_diloco.cli.options import add_flags, answer, check_number, say
 from geo_diloco.common.observability import printable, stderr_log
 from geo_diloco.common.scoring import FORM_NAMES, interval_text
 from geo_diloco.errors import ConfigError, DataError
+from geo_diloco.planning.data_keys import OPTION_OF_KEY
+from geo_diloco.planning.request import RunRequest, option_flag
 from geo_diloco.system.temporary import temporary_folder
-from geo_diloco.tools.planning.data_keys import OPTION_OF_KEY
-from geo_diloco.tools.planning.request import RunRequest, option_flag
 
 if TYPE_CHECKING:
+    from geo_diloco.data.chat.prompting import Prompting
+    from geo_diloco.learner.evaluation.text import TextFiles
+    from geo_diloco.models.conversation import ChatModel
     from geo_diloco.tools.answers.evaluation import AnswerTotals
     from geo_diloco.tools.answers.models import FoundModel
     from geo_diloco.tools.answers.predictions import WriteRecord
     from geo_diloco.tools.answers.questions import QuestionFile
-    from geo_diloco.training.chat.prompting import Prompting
-    from geo_diloco.training.evaluation.text import TextFiles
-    from geo_diloco.training.models.conversation import ChatModel
 
 QUESTION_OPTIONS = (
     *("prompt", "answer", "system", "each", "best", "answer_if", "ignore_field"),

@@ -20,19 +20,19 @@ from geo_diloco.cli.init_advice import CommandOf, advised
 from geo_diloco.cli.monitor.notices import keep_talking
 from geo_diloco.cli.options import answer, flag_words, peer_config, request_words, say
 from geo_diloco.cli.wrapping import wrapped
+from geo_diloco.common.imports import lasting_imports
 from geo_diloco.common.machine_settings import SETTINGS
 from geo_diloco.errors import ConfigError, DataError
+from geo_diloco.models.prefetch import prefetching
+from geo_diloco.planning.data_keys import source_path
+from geo_diloco.planning.request import RunRequest
 from geo_diloco.system import command_line, quote
-from geo_diloco.tools.planning.data_keys import source_path
-from geo_diloco.tools.planning.request import RunRequest
-from geo_diloco.training.lifecycle.imports import lasting_imports
-from geo_diloco.training.models.prefetch import prefetching
 
 if TYPE_CHECKING:
     from geo_diloco.groups.runs.pending import PendingRun
     from geo_diloco.groups.runs.serving import ServedRun, ServingChoices
     from geo_diloco.manifest import RunManifest
-    from geo_diloco.training.gguf.converter import GgufConverter
+    from geo_diloco.models.gguf.converter import GgufConverter
 
 _NOT_FLAGS = (
     *("model", "data", "device", "lora", "private", "from_run", "gpus", "tokens", "schedule", "snapshot"),
@@ -72,7 +72,7 @@ def finetune(
     from geo_diloco.config import peer_config_from
     from geo_diloco.groups.folder import GroupFolder
     from geo_diloco.groups.runs.serving import ServingChoices
-    from geo_diloco.tools.planning.plan import check_request
+    from geo_diloco.planning.plan import check_request
 
     request = RunRequest(model=model, data=data, **{name: flags.pop(name) for name in _REQUEST_FLAGS})
     request = replace(request, lora=not request.from_scratch if lora is None else lora)
@@ -134,8 +134,8 @@ def _run(
         with keep_talking("loading the libraries"), lasting_imports():
             from geo_diloco.groups.runs.report import name_witnesses
             from geo_diloco.groups.runs.result import ModelSaver
+            from geo_diloco.models.lora import import_libraries
             from geo_diloco.node.folder.rundir import RunDir
-            from geo_diloco.training.models.lora import import_libraries
 
             import_libraries()
         source = earlier or _plan(request, run, command_of, has_group=choices.group is not None)
@@ -158,8 +158,8 @@ def _run(
 
 def _check_converts(converter: GgufConverter, source: RunManifest | Path) -> None:
     with keep_talking("checking that llama.cpp knows the model"):
+        from geo_diloco.models.gguf.rehearsal import rehearse
         from geo_diloco.node.folder.rundir import RunDir, read_manifest
-        from geo_diloco.training.gguf.rehearsal import rehearse
 
         rehearse(converter, read_manifest(RunDir(source)) if isinstance(source, Path) else source)
 

@@ -8,28 +8,28 @@ from typing import NamedTuple
 
 from geo_diloco.common.observability import size_text
 from geo_diloco.config.quantities import tokens_text
+from geo_diloco.learner.evaluation.cost import SLOW_S, evaluation_seconds
+from geo_diloco.learner.schedule import STEPS_MIN
+from geo_diloco.models.builder import run_layout
 from geo_diloco.monitoring.outlook import duration_text
-from geo_diloco.runtime.wire.plan_text import speed_up_text
-from geo_diloco.training.evaluation.cost import SLOW_S, evaluation_seconds
-from geo_diloco.training.learner.schedule import STEPS_MIN
-from geo_diloco.training.models.builder import run_layout
-from geo_diloco.training.planning.capacity import (
+from geo_diloco.planning.recipes.capacity import (
     ALONE_SECONDS_MAX,
     MEASURED_LEARNERS_MAX,
     SERVER_CORES,
     STUDIED_INTERVAL_MAX,
     ServerPlan,
 )
-from geo_diloco.training.planning.recipe import Recipe
-from geo_diloco.tuning.fine_tunes import FineTune
-from geo_diloco.tuning.fitting import QualityRun
-from geo_diloco.tuning.kinds import kind_of
-from geo_diloco.tuning.links import FleetLinks
-from geo_diloco.tuning.quality import FACTOR_MAX, FleetSize
-from geo_diloco.tuning.schedule import LOAD_MAX, best_schedule, closing_s
-from geo_diloco.tuning.sharing import MERGES_ENOUGH, STEPS_ENOUGH
-from geo_diloco.tuning.tuner import SHORTEN_BELOW
-from geo_diloco.tuning.worth import Worth, worth_of
+from geo_diloco.planning.recipes.recipe import Recipe
+from geo_diloco.planning.rules.fine_tunes import FineTune
+from geo_diloco.planning.rules.fitting import QualityRun
+from geo_diloco.planning.rules.kinds import kind_of
+from geo_diloco.planning.rules.links import FleetLinks
+from geo_diloco.planning.rules.quality import FACTOR_MAX, FleetSize
+from geo_diloco.planning.rules.schedule import LOAD_MAX, best_schedule, closing_s
+from geo_diloco.planning.rules.sharing import MERGES_ENOUGH, STEPS_ENOUGH
+from geo_diloco.planning.rules.tuner import SHORTEN_BELOW
+from geo_diloco.planning.rules.worth import Worth, worth_of
+from geo_diloco.runtime.wire.plan_text import speed_up_text
 
 _ADD_SERVER = (
     "To add a server, copy invite.txt from the founder's folder to another machine, and run there:\n"

@@ -15,9 +15,8 @@ from geo_diloco.cli.monitor.notices import keep_talking
 from geo_diloco.cli.options import answer, say
 from geo_diloco.common.observability import printable, size_text
 from geo_diloco.errors import ModelError
-from geo_diloco.system import command_line
-from geo_diloco.training.gguf import fetch
-from geo_diloco.training.gguf.converter import (
+from geo_diloco.models.gguf import fetch
+from geo_diloco.models.gguf.converter import (
     CONVERTER_TYPES,
     DEFAULT_TYPE,
     GGUF_FILE,
@@ -25,6 +24,7 @@ from geo_diloco.training.gguf.converter import (
     QUANTIZER_TYPES,
     GgufConverter,
 )
+from geo_diloco.system import command_line
 
 GgufType = Annotated[
     str | None,
@@ -65,7 +65,7 @@ def converter_for(weight_type: str | None) -> GgufConverter | None:
 
 def add_gguf(converter: GgufConverter, folder: Path, retry: str) -> None:
     """Convert a finished export, and print the command that runs it. `retry` says how to try again."""
-    from geo_diloco.training.gguf.launch import prepare_launch, why_ollama_lacks_tools
+    from geo_diloco.models.gguf.launch import prepare_launch, why_ollama_lacks_tools
 
     remedy = f"the model in {folder} is complete without {GGUF_FILE}; to try again, {retry}"
     try:

@@ -17,12 +17,12 @@ from geo_diloco.cli.options import flag_words, say
 from geo_diloco.cli.runs import SERVERS, locate
 from geo_diloco.common.observability import printable
 from geo_diloco.errors import ConfigError
+from geo_diloco.planning.request import RunRequest
 from geo_diloco.system import command_line, quote, rename
-from geo_diloco.tools.planning.request import RunRequest
 
 if TYPE_CHECKING:
     from geo_diloco.manifest import RunManifest
-    from geo_diloco.tools.planning.plan import RunPlan
+    from geo_diloco.planning.plan import RunPlan
 
 
 def init(
@@ -35,7 +35,7 @@ def init(
     With --model, --data, --learners or a link's rate, choose settings to suit them and print what each role needs.
     Otherwise write a commented template that trains 0.2 million parameters on Python's source code for ten minutes.
     """
-    from geo_diloco.tools.planning.plan import check_request
+    from geo_diloco.planning.plan import check_request
 
     asked = RunRequest(**flags)
     _check_path(path, force=force)
@@ -108,7 +108,7 @@ def _folder_of(run: str, snapshot: str | None) -> Path:
 def _next_stage(asked: RunRequest, folder: Path, path: Path) -> tuple[RunRequest, RunManifest]:
     """Return the request that names the earlier run's model, and that run's settings."""
     from geo_diloco.node.folder.rundir import RunDir
-    from geo_diloco.tools.planning.stages import amended_manifest, with_earlier_data
+    from geo_diloco.tools.admin.stages import amended_manifest, with_earlier_data
 
     earlier = amended_manifest(RunDir(folder), _note)
     is_private = earlier.admission == "token"
@@ -127,7 +127,7 @@ def _note(text: str) -> None:
 
 
 def _stage_lines(earlier: RunManifest, plan: RunPlan) -> list[str]:
-    from geo_diloco.tools.planning.stages import differences
+    from geo_diloco.tools.admin.stages import differences
 
     changes = [f"  {printable(each)}" for each in differences(earlier, plan.as_written())]
     if plan.recipe is not None and plan.recipe.earlier is None:

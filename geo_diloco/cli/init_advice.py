@@ -13,13 +13,13 @@ from geo_diloco.cli.monitor.notices import keep_talking
 from geo_diloco.cli.options import say
 from geo_diloco.cli.wrapping import wrapped
 from geo_diloco.errors import DataError, UserError
-from geo_diloco.tools.planning.data_keys import OPTION_OF_KEY
-from geo_diloco.tools.planning.request import RunRequest, option_flag
+from geo_diloco.planning.data_keys import OPTION_OF_KEY
+from geo_diloco.planning.request import RunRequest, option_flag
 
 if TYPE_CHECKING:
+    from geo_diloco.data.sources.advice import Alternative, DataAdvice, Doubt
     from geo_diloco.manifest import RunManifest
-    from geo_diloco.tools.planning.plan import RunPlan
-    from geo_diloco.training.data.sources.advice import Alternative, DataAdvice, Doubt
+    from geo_diloco.planning.plan import RunPlan
 
 OFFERS_MAX = 3
 TRIALS_MAX = 8
@@ -49,7 +49,7 @@ def advised(
     if not request.needs_recipe:
         return request, _plan(request, note, None)
 
-    from geo_diloco.training.data.sources.advice import DataAdvice
+    from geo_diloco.data.sources.advice import DataAdvice
 
     while True:
         advice = DataAdvice()
@@ -66,16 +66,17 @@ def advised(
 def _plan(
     request: RunRequest, note: Callable[[str], None], advice: DataAdvice | None, earlier: RunManifest | None = None
 ) -> RunPlan:
-    from geo_diloco.tools.planning.plan import plan_run
+    from geo_diloco.planning.plan import plan_run
+    from geo_diloco.tools.admin.runs import distinct_name
 
     with keep_talking("reading the model and the data" if request.needs_recipe else "reading the model"):
-        return plan_run(request, note, advice, earlier)
+        return plan_run(request, note, advice, earlier, distinct_name)
 
 
 def _alternatives(error: DataError, advice: DataAdvice) -> list[Alternative]:
-    from geo_diloco.training.data.sources.advice import DataRefusal
-    from geo_diloco.training.data.sources.guessing.suggestions import has_media, message_rows, suggestions
-    from geo_diloco.training.data.sources.rows.messages import MediaError
+    from geo_diloco.data.sources.advice import DataRefusal
+    from geo_diloco.data.sources.guessing.suggestions import has_media, message_rows, suggestions
+    from geo_diloco.data.sources.rows.messages import MediaError
 
     if isinstance(error.__cause__, MediaError):
         return []
@@ -90,7 +91,7 @@ def _alternatives(error: DataError, advice: DataAdvice) -> list[Alternative]:
 
 def _offers(request: RunRequest, alternatives: Iterable[Alternative]) -> list[_Offer]:
     """Return the commands that work. One that is refused for another reason is tried with that refusal's remedy."""
-    from geo_diloco.training.data.sources.advice import DataAdvice, DataRefusal
+    from geo_diloco.data.sources.advice import DataAdvice, DataRefusal
 
     waiting = [_Offer(each.purpose, request.changed(each.options)) for each in alternatives]
     tried = [request]

@@ -12,11 +12,11 @@ from geo_diloco.cli import options
 from geo_diloco.cli.monitor.dashboard import DashboardFlag, DashboardListen, optional_dashboard
 from geo_diloco.cli.monitor.notices import keep_talking
 from geo_diloco.cli.options import peer_config
+from geo_diloco.common.imports import lasting_imports
 from geo_diloco.common.machine_settings import SETTINGS
 from geo_diloco.errors import ConfigError, GeoDilocoError
 from geo_diloco.runtime.discovery.availability import require_dht_for_standby
 from geo_diloco.runtime.wire.invite_source import FROM_ENVIRONMENT, invite_text
-from geo_diloco.training.lifecycle.imports import lasting_imports
 
 if TYPE_CHECKING:
     from geo_diloco.config import PeerConfig
@@ -101,9 +101,9 @@ def _check_flags(flags: dict[str, object], settings: PeerConfig, no_train: bool)
 def _train(invite: Invite, settings: PeerConfig, on_training: Callable[[], None]) -> None:
     """Run the built-in training loop. If all ranks raise the same error, only the first on each machine reports it."""
     with lasting_imports():
+        from geo_diloco.learner.distributed.calls import is_shared
+        from geo_diloco.learner.distributed.group import launched_ranks
         from geo_diloco.node.api.builtin import join_and_train
-        from geo_diloco.training.distributed.calls import is_shared
-        from geo_diloco.training.distributed.group import launched_ranks
 
     reports = os.environ.get("LOCAL_RANK", "0") == "0"
     if settings.parallel is None and launched_ranks() > 1:

@@ -18,7 +18,7 @@ import typer
 
 from geo_diloco.common.machine_settings import SETTING_TYPES, SETTINGS, flag_of
 from geo_diloco.errors import ConfigError
-from geo_diloco.tools.planning.request import RunRequest, option_flag
+from geo_diloco.planning.request import RunRequest, option_flag
 
 if TYPE_CHECKING:
     from geo_diloco.config import PeerConfig

@@ -10,19 +10,19 @@ from geo_diloco.common.observability import size_text
 from geo_diloco.config import PeerConfig
 from geo_diloco.manifest import ModelSpec, RunManifest, ScriptSpec
 from geo_diloco.manifest.codecs import typical_bits
+from geo_diloco.models.builder import build_skeleton, run_layout
+from geo_diloco.models.hub import is_public
+from geo_diloco.models.lora import lora_config_text
+from geo_diloco.models.pretrained import context_length
 from geo_diloco.node.resources.estimates import estimate
 from geo_diloco.node.resources.fitting import cpu_micro_batch
 from geo_diloco.node.resources.training_memory import ModelMemory, Workload
 from geo_diloco.numerics.fragments import Layout
-from geo_diloco.tools.planning.plan import RunPlan, mbit_of
-from geo_diloco.tools.planning.request import RunRequest
-from geo_diloco.training.models.builder import build_skeleton, run_layout
-from geo_diloco.training.models.hub import is_public
-from geo_diloco.training.models.lora import lora_config_text
-from geo_diloco.training.models.pretrained import context_length
-from geo_diloco.training.planning.manifest_text import epochs_text
-from geo_diloco.training.planning.recipe import Recipe
-from geo_diloco.tuning.quality import FACTOR_MAX
+from geo_diloco.planning.plan import RunPlan, mbit_of
+from geo_diloco.planning.recipes.manifest_text import epochs_text
+from geo_diloco.planning.recipes.recipe import Recipe
+from geo_diloco.planning.request import RunRequest
+from geo_diloco.planning.rules.quality import FACTOR_MAX
 
 
 def init_lines(request: RunRequest, plan: RunPlan) -> list[str]:

@@ -13,7 +13,7 @@ from geo_diloco.cli.options import answer, say
 from geo_diloco.errors import DataError
 
 if TYPE_CHECKING:
-    from geo_diloco.training.planning.inspection import Inspection
+    from geo_diloco.planning.recipes.inspection import Inspection
 
 EXAMPLES = 3
 SAMPLE_BYTES = 4 << 20
@@ -30,8 +30,8 @@ def preview(
     The part that the loss covers is marked. Counts of a large corpus are estimated from a sample.
     """
     from geo_diloco.config import load_manifest
-    from geo_diloco.training.models.pretrained import resolve_manifest
-    from geo_diloco.training.planning.inspection import inspect
+    from geo_diloco.models.pretrained import resolve_manifest
+    from geo_diloco.planning.recipes.inspection import inspect
 
     def note(text: str) -> None:
         say(f"note: {text}", err=True)
@@ -52,7 +52,7 @@ def preview(
 
 
 def _print_sequences(found: Inspection) -> None:
-    from geo_diloco.training.chat.batch import row_inputs
+    from geo_diloco.data.chat.batch import row_inputs
 
     for is_heldout, row in found.sequences():
         line = row_inputs(row, found.manifest.data) | {"split": "heldout" if is_heldout else "train"}
@@ -62,8 +62,8 @@ def _print_sequences(found: Inspection) -> None:
 
 def _lines(found: Inspection) -> list[str]:
     from geo_diloco.common.observability import printable
-    from geo_diloco.training.planning.inspection import epoch_tokens
-    from geo_diloco.training.planning.manifest_text import epochs_text
+    from geo_diloco.planning.recipes.inspection import epoch_tokens
+    from geo_diloco.planning.recipes.manifest_text import epochs_text
 
     manifest, spec, lines = found.manifest, found.manifest.data, []
     for source in found.sources:

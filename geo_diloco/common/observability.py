@@ -191,6 +191,10 @@ def printable(text: str) -> str:
     return text if text.isprintable() else "".join(c if c.isprintable() else "?" for c in text)
 
 
+def one_line(error: BaseException) -> str:
+    return f"{type(error).__name__}: {' '.join(str(error).split())[:300]}"
+
+
 def size_text(num_bytes: int, digits: int = 3) -> str:
     """Format a number of bytes with `digits` significant digits, such as "1.50 GB"."""
     rounded = float(f"{num_bytes:.{digits}g}")

@@ -35,7 +35,7 @@ def check_is_built_in(manifest: RunManifest, *, has_data_dir: bool = False) -> N
 
 
 def needs_copy(manifest: RunManifest) -> bool:
-    from geo_diloco.training.data.sources import is_remote
+    from geo_diloco.data.sources import is_remote
 
     return not all(part.serve or part.source == "stdlib" or is_remote(part.source) for part in manifest.data.parts())
 

@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO
 
 from geo_diloco import errors
+from geo_diloco.common.imports import lasting_imports, own_collector
 from geo_diloco.common.observability import compared_sizes
 from geo_diloco.config import PeerConfig, peer_config_from
 from geo_diloco.errors import DiskShortageError, GeoDilocoError, RunOverError
@@ -28,7 +29,6 @@ from geo_diloco.groups.consent import check_is_built_in
 from geo_diloco.manifest import RunManifest
 from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.system import use_utf8_output
-from geo_diloco.training.lifecycle.imports import lasting_imports, own_collector
 
 if TYPE_CHECKING:
     from geo_diloco.node import Peer
@@ -88,8 +88,8 @@ def _describe(config: PeerConfig, report: Report) -> None:
 
 def _gpus(config: PeerConfig) -> list[str]:
     """Return the GPUs that get a learner each. Empty if one learner chooses its device as `join` does."""
+    from geo_diloco.devices.accelerators import accelerator_type
     from geo_diloco.node.machine.gpus import preferred_gpus
-    from geo_diloco.training.devices import accelerator_type
 
     kind = accelerator_type()
     is_open = config.device in ("auto", kind) and config.parallel in (None, "off")
@@ -98,12 +98,12 @@ def _gpus(config: PeerConfig) -> list[str]:
 
 def _train(config: PeerConfig, orders: BinaryIO, report: Report) -> None:
     with lasting_imports():
+        from geo_diloco.models.base_weights import base_assets
+        from geo_diloco.models.lora import import_libraries
         from geo_diloco.node.api.builtin import join_and_train
         from geo_diloco.node.folder.bases import keep_bases
         from geo_diloco.node.folder.rundir import RunDir
         from geo_diloco.node.startup.consent import record_member
-        from geo_diloco.training.models.base_weights import base_assets
-        from geo_diloco.training.models.lora import import_libraries
 
         import_libraries()
     report("device", name="", has_gpu=False, gpus=_gpus(config))

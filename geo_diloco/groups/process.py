@@ -18,10 +18,10 @@ from geo_diloco import errors
 from geo_diloco.common.machine_settings import NO_HOST
 from geo_diloco.common.silence import Silence
 from geo_diloco.config import PeerConfig
+from geo_diloco.devices.spinning import spin_settings
 from geo_diloco.errors import GeoDilocoError
 from geo_diloco.runtime.wire.group import MemberState
 from geo_diloco.system.processes import is_suspended, start_detached
-from geo_diloco.training.lifecycle.spinning import spin_settings
 
 PROGRAM = "geo_diloco.groups.learner"
 LEAVE_S = 90.0

@@ -30,7 +30,7 @@ from geo_diloco.node.folder.rundir import RunDir, is_held, wait_until_free
 from geo_diloco.runtime.storage.disk import used_bytes
 
 if TYPE_CHECKING:
-    from geo_diloco.training.distributed.group import NodeQueues
+    from geo_diloco.learner.distributed.group import NodeQueues
 
 STRAGGLER_S = 10.0
 """How long ranks may outlive the first of them that has ended."""
@@ -215,7 +215,7 @@ class TorchrunNode:
 
     @cached_property
     def queues(self) -> NodeQueues:
-        from geo_diloco.training.distributed.group import NodeQueues
+        from geo_diloco.learner.distributed.group import NodeQueues
 
         return NodeQueues(os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"]))
 

@@ -6,12 +6,12 @@ import glob
 from functools import partial
 from pathlib import Path, PurePath
 
+from geo_diloco.data.index import CorpusIndex, FileList
+from geo_diloco.data.local import source_name
+from geo_diloco.data.origins import ChunkOrigins
+from geo_diloco.data.sources import is_remote
 from geo_diloco.manifest import RunManifest
 from geo_diloco.node.machine.memory import available_memory
-from geo_diloco.training.data.index import CorpusIndex, FileList
-from geo_diloco.training.data.local import source_name
-from geo_diloco.training.data.origins import ChunkOrigins
-from geo_diloco.training.data.sources import is_remote
 
 INDEX_ASSET = "data/index.json.zst"
 FILES_ASSET = "data/files.json.zst"

@@ -1,6 +1,6 @@
 """Define the plan by which a run fits its settings to its learners, and the rules that result from it.
 
-The syncer writes each new plan to the chain (`geo_diloco.tuning` chooses it). A plan sets only what the manifest's
+The syncer writes each new plan to the chain (`planning/rules/` chooses it). A plan sets only what the manifest's
 `[adaptive]` table allows and the length of a script run, and an amendment overrides it.
 """
 

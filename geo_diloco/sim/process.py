@@ -8,13 +8,13 @@ from collections.abc import Callable
 from typing import Any, Generic, Protocol, TypeVar
 
 from geo_diloco.manifest import BootId, MonoMs, PeerId
+from geo_diloco.planning.rules.tuner import Tuner
 from geo_diloco.protocol.access import AccessRole
 from geo_diloco.protocol.effects import Effect, Note, Send
 from geo_diloco.protocol.events import BlobArrived, Event, Received, Tick
 from geo_diloco.protocol.messages import BlobRef
 from geo_diloco.protocol.peer import PeerMachine
 from geo_diloco.sim.clock import Action, EventQueue
-from geo_diloco.tuning.tuner import Tuner
 
 
 class SimProcess(ABC):

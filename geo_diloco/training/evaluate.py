@@ -1,5 +1,5 @@
-"""Forwards to `evaluation/heldout.py`, because released examples import these names from here."""
+"""Released examples import from this path."""
 
-from geo_diloco.training.evaluation.heldout import causal_loss, heldout_loss
+from geo_diloco.learner.evaluation.heldout import causal_loss, heldout_loss
 
 __all__ = ["causal_loss", "heldout_loss"]

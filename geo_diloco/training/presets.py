@@ -1,5 +1,5 @@
-"""Forwards to `planning/presets.py`, because released examples import these names from here."""
+"""Released examples import from this path."""
 
-from geo_diloco.training.planning.presets import ModelName, preset_manifest
+from geo_diloco.planning.recipes.presets import ModelName, preset_manifest
 
 __all__ = ["ModelName", "preset_manifest"]

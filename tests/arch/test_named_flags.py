@@ -10,7 +10,7 @@ from geo_diloco.cli.app import app
 
 FLAG = re.compile(r"(?<![\w-])--[a-z][a-z-]*[a-z]")
 OF_OTHER_PROGRAMS = {"--force-reinstall", "--hash", "--max-restarts", "--nproc-per-node"}
-OF_FINETUNE = ("training/planning/", "training/gguf/", "node/resources/", "groups/runs/", "cli/finetune.py")
+OF_FINETUNE = ("planning/recipes/", "models/gguf/", "node/resources/", "groups/runs/", "cli/finetune.py")
 """`finetune` prints the messages of these, beside other commands. It has the fewest flags of those."""
 PIP_OPTIONS = "node/machine/torch_builds.py"
 
@@ -61,10 +61,10 @@ def test_a_quoted_command_has_its_flags(sources, flags):
     [
         ("finetune", OF_FINETUNE),
         ("evaluate", ("tools/answers/", "cli/evaluate.py")),
-        ("chat", ("cli/chat.py", "cli/chat_editor.py", "training/models/conversation.py")),
+        ("chat", ("cli/chat.py", "cli/chat_editor.py", "models/conversation.py")),
         ("status", ("cli/monitor/status.py", "tools/admin/status.py")),
-        ("join", ("node/loader/", "training/loop/", "training/distributed/", "node/machine/", "groups/member.py")),
-        ("init", ("tools/planning/",)),
+        ("join", ("node/loader/", "learner/loop/", "learner/distributed/", "node/machine/", "groups/member.py")),
+        ("init", ("planning/plan.py", "planning/data_keys.py", "planning/request.py", "tools/admin/stages.py")),
     ],
 )
 def test_a_bare_flag_is_one_of_the_printing_command(sources, flags, command, homes):

@@ -22,6 +22,10 @@ from yarl import URL
 
 from geo_diloco import errors
 from geo_diloco.config import manifest_from_bytes
+from geo_diloco.data import chunks
+from geo_diloco.data.index import Chunk, CorpusIndex, FileList
+from geo_diloco.data.order import CorpusOrder
+from geo_diloco.data.sources import CorpusRecord, DataFile, Location, Reader, discover
 from geo_diloco.manifest import BootId, BranchId, CodecSpec, DataSpec, Digest, PeerId, RunId
 from geo_diloco.manifest.codecs import CODECS
 from geo_diloco.numerics.codecs import frame
@@ -38,10 +42,6 @@ from geo_diloco.runtime.wire import credentials, invite, relay, signed
 from geo_diloco.runtime.wire.authorization import Authorization
 from geo_diloco.runtime.wire.identity import Identity, verify
 from geo_diloco.runtime.wire.urls import url_from_address
-from geo_diloco.training.data import chunks
-from geo_diloco.training.data.index import Chunk, CorpusIndex, FileList
-from geo_diloco.training.data.order import CorpusOrder
-from geo_diloco.training.data.sources import CorpusRecord, DataFile, Location, Reader, discover
 from tests.fixtures.archives import read_all
 
 SIGNER = Identity(Ed25519PrivateKey.from_private_bytes(bytes(32)))

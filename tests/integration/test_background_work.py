@@ -13,13 +13,13 @@ import pytest
 import geo_diloco
 from geo_diloco.bench.memory.run import MemoryPlan
 from geo_diloco.errors import SlowError
+from geo_diloco.learner.evaluation.heldout import Evaluator
+from geo_diloco.learner.loop.builtin import train
 from geo_diloco.manifest import EvalSpec, SyncSpec
 from geo_diloco.node.api import founder
 from geo_diloco.node.handlers import evaluation_model
 from geo_diloco.protocol.syncer import evaluation as measuring
 from geo_diloco.runtime.storage import snapshots
-from geo_diloco.training.evaluation.heldout import Evaluator
-from geo_diloco.training.loop.builtin import train
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("direct_peers")]

@@ -21,7 +21,7 @@ PROGRAM = """
 import json, select, sys, time
 from geo_diloco.__main__ import main
 from geo_diloco.tools.answers.models import ChatOpener
-from geo_diloco.training.models.conversation import ChatModel
+from geo_diloco.models.conversation import ChatModel
 
 def find_after_typing(*arguments, find=ChatOpener.find, **options):
     print("<loading>", flush=True)

@@ -13,12 +13,12 @@ from typing import Any
 import psutil
 import pytest
 
+from geo_diloco.learner.checkpoint.store import load_learner
 from geo_diloco.node import amend, fetch_status
 from geo_diloco.protocol.messages import Found
 from geo_diloco.runtime.storage.chain import read_entries
 from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.tape import summarize_tokens
-from geo_diloco.training.checkpoint.store import load_learner
 from tests.support.forks import FORK_CHILDREN, PYTHON, start_of
 from tests.support.waiting import LIMIT_S, wait_until
 

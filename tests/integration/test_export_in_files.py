@@ -9,9 +9,9 @@ import pytest
 
 from geo_diloco.errors import ResourceError
 from geo_diloco.manifest import ModelSpec
+from geo_diloco.models.builder import run_layout
 from geo_diloco.node.resources import preflight, weights
 from geo_diloco.tools.admin import download
-from geo_diloco.training.models.builder import run_layout
 from tests.support.model_folders import LLAMA, checked_export
 from tests.support.owner import until
 from tests.support.threaded_peers import ThreadedServer, tiny_manifest

@@ -7,6 +7,7 @@ from dataclasses import replace
 import pytest
 
 import geo_diloco
+from geo_diloco.learner.loop.builtin import train
 from geo_diloco.manifest import CodecSpec, StopSpec
 from geo_diloco.node import hand_over, replay
 from geo_diloco.node.resources import estimates as resources
@@ -14,7 +15,6 @@ from geo_diloco.numerics import fused
 from geo_diloco.protocol.messages import Commit
 from geo_diloco.runtime.outer_state import OuterState
 from geo_diloco.runtime.storage.chain import read_log
-from geo_diloco.training.loop.builtin import train
 from tests.support.threaded_peers import ThreadedLearner, ThreadedServer, tiny_manifest
 from tests.support.waiting import LIMIT_S, wait_until
 

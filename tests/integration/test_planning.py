@@ -5,9 +5,9 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 import geo_diloco
+from geo_diloco.learner.loop.builtin import inner_step, make_optimizer
 from geo_diloco.node import replay
 from geo_diloco.runtime.storage.chain import read_entries
-from geo_diloco.training.loop.builtin import inner_step, make_optimizer
 from tests.fixtures.generate import SHORT_MANIFEST
 
 pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("direct_peers")]

@@ -15,12 +15,12 @@ from geo_diloco.config import PeerConfig
 from geo_diloco.manifest import ModelSpec, RunManifest, StopSpec, SyncSpec
 from geo_diloco.node import Founder, amend, export, fetch_status, replay
 from geo_diloco.node.roles import base, listening
+from geo_diloco.planning.recipes.presets import demo_manifest
 from geo_diloco.protocol.messages import Commit
 from geo_diloco.runtime.storage import snapshots
 from geo_diloco.runtime.storage.chain import read_entries
 from geo_diloco.runtime.storage.snapshots import snapshots_in
 from geo_diloco.runtime.wire.invite import Invite
-from geo_diloco.training.planning.presets import demo_manifest
 from tests.support.peers import Peers
 from tests.support.waiting import LIMIT_S, wait_until
 

@@ -12,16 +12,16 @@ import geo_diloco
 from geo_diloco.cli.monitor.status_text import status_text
 from geo_diloco.errors import ModelError
 from geo_diloco.groups.runs.progress import is_trained
+from geo_diloco.learner.evaluation import cost, requested
+from geo_diloco.learner.evaluation.heldout import heldout_loss
+from geo_diloco.learner.loop import builtin
+from geo_diloco.learner.loop.builtin import train
 from geo_diloco.node import amend, export, list_snapshots
 from geo_diloco.node.api.standby import Standby
 from geo_diloco.node.handlers import evaluation, evaluation_model
 from geo_diloco.protocol.events import EvaluationOffered
 from geo_diloco.protocol.syncer.delegation import Delegation
 from geo_diloco.runtime.wire.status import RunStatus
-from geo_diloco.training.evaluation import cost, requested
-from geo_diloco.training.evaluation.heldout import heldout_loss
-from geo_diloco.training.loop import builtin
-from geo_diloco.training.loop.builtin import train
 from tests.support.slow_founder import take_an_hour
 from tests.support.waiting import LIMIT_S, wait_until
 

@@ -10,9 +10,9 @@ import pytest
 
 from geo_diloco.config import PeerConfig
 from geo_diloco.manifest import ModelSpec
+from geo_diloco.models.builder import run_layout
 from geo_diloco.node.resources import estimates as resources
 from geo_diloco.node.resources import weights
-from geo_diloco.training.models.builder import run_layout
 from tests.support.model_folders import LLAMA, checked_export
 from tests.support.owner import until
 from tests.support.threaded_peers import ThreadedLearner, ThreadedServer, tiny_manifest

@@ -16,13 +16,13 @@ import geo_diloco
 from geo_diloco.common.machine_settings import NO_HOST
 from geo_diloco.config import PeerConfig
 from geo_diloco.errors import RefusedError
+from geo_diloco.learner.loop.builtin import make_optimizer
 from geo_diloco.manifest import InnerSpec
 from geo_diloco.node import export, replay
 from geo_diloco.node.api.standby import Standby
 from geo_diloco.numerics.fragments import fragment_digest, gather, layout_from_module, named_trainable
 from geo_diloco.runtime.storage.chain import read_entries
 from geo_diloco.runtime.wire.invite import Invite
-from geo_diloco.training.loop.builtin import make_optimizer
 from tests.fixtures.generate import COMPACTED_COMMITS, PORT
 from tests.support.owner import Owner, roster, until
 from tests.support.stored_runs import FIXTURES, NAMES, ROLES, copy_run

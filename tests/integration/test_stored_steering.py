@@ -6,9 +6,9 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
+from geo_diloco.learner.loop.builtin import make_optimizer
 from geo_diloco.node import export, extend, list_snapshots, replay
 from geo_diloco.runtime.storage.archive import SnapshotArchive
-from geo_diloco.training.loop.builtin import make_optimizer
 from tests.fixtures.steered import ALPHABETS, AMENDMENTS, serving
 from tests.support.small_run import join
 from tests.support.stored_runs import ROLES, commits_of, copy_run

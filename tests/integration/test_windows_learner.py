@@ -12,11 +12,11 @@ import pytest
 from geo_diloco.common.rotation import closed_segments
 from geo_diloco.config import load_manifest
 from geo_diloco.demo.files import toml_from_manifest
+from geo_diloco.learner.checkpoint.store import load_learner
 from geo_diloco.manifest import StopSpec
 from geo_diloco.protocol.messages import Commit
 from geo_diloco.tape.tail import last_totals
 from geo_diloco.tape.writer import SEGMENTS_KEPT
-from geo_diloco.training.checkpoint.store import load_learner
 from tests.support.chats import numbered_chats, published_template, save_chat_model, write_chats
 from tests.support.console import send_console_event
 from tests.support.elected_run import ElectedRun

@@ -44,10 +44,10 @@ def read_steps(steps):
 
 
 def limit_training(steps):
-    from geo_diloco.training.learner.step import Learner
+    from geo_diloco import Learner
 
     if SPLITS_VARIABLE in os.environ:
-        from geo_diloco.training.learner import step_size
+        from geo_diloco.learner import step_size
 
         step_size.THROUGHPUT_MIN = 0.0
     pacing.install()  # only a fork has done it already
@@ -124,9 +124,9 @@ def _use_recording_learners():
 
 
 def _stream_base():
+    from geo_diloco.learner.evaluation import cost
+    from geo_diloco.models import base_weights
     from geo_diloco.node.resources import fitting
-    from geo_diloco.training.evaluation import cost
-    from geo_diloco.training.models import base_weights
 
     forms = fitting._base_forms
     fitting._base_forms = lambda *arguments: forms(*arguments)[-1:]

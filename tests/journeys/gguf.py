@@ -3,7 +3,7 @@
 import os
 import subprocess
 
-from geo_diloco.training.gguf import converter
+from geo_diloco.models.gguf import converter
 from tests.journeys import command
 from tests.support import llama_cpp
 from tests.support.forks import FORK_CHILDREN, REPOSITORY

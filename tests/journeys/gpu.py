@@ -17,7 +17,7 @@ TOKENS_MAX = 400
 def use_card():
     import tests.support.simulated_device  # noqa: F401
     from geo_diloco.groups import learner
-    from geo_diloco.training.evaluation import cost
+    from geo_diloco.learner.evaluation import cost
 
     def report_cpu_pass(module, _, output):
         is_real = isinstance(module, torch.nn.Embedding) and type(output) is torch.Tensor

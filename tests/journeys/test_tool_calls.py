@@ -12,9 +12,9 @@ import transformers
 from typer.testing import CliRunner
 
 from geo_diloco.cli.app import app
-from geo_diloco.training.chat.modelfile import modelfile_text
-from geo_diloco.training.chat.prompting import Prompting
-from geo_diloco.training.gguf.launch import prepare_launch
+from geo_diloco.data.chat.prompting import Prompting
+from geo_diloco.models.gguf.launch import prepare_launch
+from geo_diloco.models.modelfile import modelfile_text
 from tests.journeys import checks, gguf
 from tests.journeys.choices import Data, Journey, Machine
 from tests.journeys.group import FinetuneRun
@@ -27,7 +27,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.integration, pytest.mark.paced]
 
 JOURNEY = Journey.named("calm-llama_wide-default-defaults-messages-finetune-syncer_folder-1")
 TOOLS = [{"type": "function", "function": {"name": "paint"}}]
-OWN_TEMPLATES = resources.files("geo_diloco.training.chat") / "templates"
+OWN_TEMPLATES = resources.files("geo_diloco.data.chat") / "templates"
 
 
 def call_of(*colours):

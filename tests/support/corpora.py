@@ -15,8 +15,8 @@ from typing import Any
 import pyarrow as pa
 import pyarrow.parquet as pq
 
+from geo_diloco.data.sources import Corpus, DataFile, Location, Reader, discover
 from geo_diloco.manifest import DataSpec
-from geo_diloco.training.data.sources import Corpus, DataFile, Location, Reader, discover
 
 DOCUMENTS = [f'Log {n}: a "naïve" gauge, read twice;\nit cost {n * 13} €\tat most.' * (1 + n % 4) for n in range(120)]
 ROWS = [{"id": n, "text": text} for n, text in enumerate(DOCUMENTS)]

@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 import pytest
 import torch
 
-from geo_diloco.training.devices import accelerator_type
+from geo_diloco.devices.accelerators import accelerator_type
 
 ACCELERATOR = accelerator_type()
 ON_DEVICE = [pytest.mark.device, pytest.mark.skipif(ACCELERATOR is None, reason="needs an accelerator")]

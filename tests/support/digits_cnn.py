@@ -13,7 +13,7 @@ import torch
 from torch import nn
 
 import geo_diloco
-from geo_diloco.training.experiments.digits import digits
+from geo_diloco.models.digits import digits
 
 
 class DigitsCnn(nn.Sequential):

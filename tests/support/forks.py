@@ -48,7 +48,7 @@ _TRUE_PYTHON = os.path.normpath(PYTHON)
 _READ_BY_IMPORTS = ("PYTHON", "HF_", "TRANSFORMERS_", "OMP_", "MKL_", "HIVEMIND_", "HOME", "XDG_CACHE_HOME")
 _HUB_SETTINGS = ("HOME", "XDG_CACHE_HOME", "HF_HOME", "HF_HUB_CACHE", "HF_HUB_OFFLINE", "TRANSFORMERS_OFFLINE")
 _REPRODUCED = {"PYTHONPATH", "PYTHONSAFEPATH", "PYTHONUNBUFFERED", *_HUB_SETTINGS}
-_PACKAGES = ("cli", "groups", "node", "runtime", "tools", "training")
+_PACKAGES = ("cli", "data", "devices", "groups", "learner", "models", "node", "planning", "runtime", "tools")
 _LIBRARIES = (
     "torch._dynamo",  # the first optimizer imports it
     "torch._inductor.compile_fx",  # bitsandbytes imports it

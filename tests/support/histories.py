@@ -22,6 +22,7 @@ from geo_diloco.node.services.compaction import Compactor
 from geo_diloco.node.services.snapshots import SnapshotKeeper
 from geo_diloco.node.startup.found import resume_founder
 from geo_diloco.numerics.fragments import bytes_from_vector
+from geo_diloco.planning.recipes.presets import demo_manifest
 from geo_diloco.protocol.effects import Effect, Note, Prune
 from geo_diloco.protocol.events import Applied, BaseLoaded, ChainLoaded, EntryArrived, EntryStored, StopRequested
 from geo_diloco.protocol.identity import HelloInfo, LocalPeer
@@ -31,7 +32,6 @@ from geo_diloco.runtime.driver import Driver
 from geo_diloco.runtime.wire.signed import seal_entry
 from geo_diloco.sim.protocol.disk import fake_digest
 from geo_diloco.tape import Boot, TapeWriter
-from geo_diloco.training.planning.presets import demo_manifest
 
 
 def found_run(root: Path, model: ModelSpec) -> None:

@@ -12,7 +12,7 @@ BATCHES_VARIABLE = "TEST_BATCHES"
 
 
 def record_batches():
-    from geo_diloco.training.loop import builtin
+    from geo_diloco.learner.loop import builtin
 
     batches = builtin._batches
 

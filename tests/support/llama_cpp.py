@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from geo_diloco.training.gguf import fetch, program
+from geo_diloco.models.gguf import fetch, program
 
 CONVERTER_VARIABLE = "TEST_LLAMA_CPP"
 """Names the folder into which `.ci/tools` has fetched the converter."""

@@ -8,12 +8,12 @@ from pathlib import Path
 from typing import Any
 
 from geo_diloco.manifest import ChatSpec, DataSpec, LoraSpec, ModelSpec, RunManifest
+from geo_diloco.models.builder import build_model
+from geo_diloco.models.corpus import prepare_chat
+from geo_diloco.models.pretrained import prepare_model
 from geo_diloco.numerics.fragments import fragment_digest, gather, layout_from_module, named_trainable
 from geo_diloco.runtime.storage.assets import AssetStore
 from geo_diloco.runtime.storage.chain import read_entries
-from geo_diloco.training.data.corpus import prepare_chat
-from geo_diloco.training.models.builder import build_model
-from geo_diloco.training.models.pretrained import prepare_model
 
 SMALL_LORA = LoraSpec(rank=2)
 LLAMA = {

@@ -3,8 +3,8 @@
 import numpy as np
 import torch
 
-from geo_diloco.training.chat.batch import MaskedBatch
-from geo_diloco.training.chat.packing import START, TOKEN, TRAINED, pack
+from geo_diloco.data.chat.batch import MaskedBatch
+from geo_diloco.data.chat.packing import START, TOKEN, TRAINED, pack
 
 
 def _example(chance):

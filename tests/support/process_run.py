@@ -15,10 +15,10 @@ import pytest
 from geo_diloco.demo.files import toml_from_manifest
 from geo_diloco.manifest import EvalSpec, StopSpec, SyncSpec
 from geo_diloco.node import amend, replay
+from geo_diloco.planning.recipes.presets import demo_manifest
 from geo_diloco.protocol.messages import Commit, Entry, Found
 from geo_diloco.runtime.storage.chain import read_entries
 from geo_diloco.tape import summarize_tokens
-from geo_diloco.training.planning.presets import demo_manifest
 from tests.support.forks import PYTHON
 from tests.support.peers import Peers
 from tests.support.ports import free_port

@@ -8,12 +8,11 @@ from pathlib import Path
 import torch
 
 import geo_diloco
-from geo_diloco.training.data.streaming import Sequences
 
 try:
     from geo_diloco.node.loader.ahead import ReadAhead as Source
 except ImportError:  # a released version
-    from geo_diloco.training.data.streaming import ChunkSource as Source
+    from geo_diloco.training.data.streaming import ChunkSource as Source  # a released path
 
 
 def watch_epochs(num_shares: int, listing: Path) -> dict[bytes, int]:
@@ -21,7 +20,7 @@ def watch_epochs(num_shares: int, listing: Path) -> dict[bytes, int]:
     epochs: dict[bytes, int] = {}
     original = Source.sequences
 
-    def sequences(source: Source, share: int, epoch: int, cursor: int) -> Sequences:
+    def sequences(source: Source, share: int, epoch: int, cursor: int):
         if not listing.exists():
             rows = (row for each in range(num_shares) for row, _ in original(source, each, 0, 0))
             listing.write_bytes(b"".join(bytes(row.tolist()) for row in rows))

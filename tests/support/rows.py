@@ -3,7 +3,7 @@
 import json
 from contextlib import closing
 
-from geo_diloco.training.data.sources import Location, Reader
+from geo_diloco.data.sources import Location, Reader
 
 
 def records_of(corpus, pieces=1):

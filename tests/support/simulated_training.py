@@ -7,8 +7,8 @@ from typing import Any
 
 from geo_diloco.config import FaultPlan
 from geo_diloco.manifest import CodecSpec, DataSpec, EvalSpec, InnerSpec, ModelSpec, OuterSpec, RunManifest, StopSpec
+from geo_diloco.planning.recipes.presets import demo_manifest
 from geo_diloco.sim.train.fleet import TrainingFleet, TrainingMachine
-from geo_diloco.training.planning.presets import demo_manifest
 
 TOKENS_PER_STEP = 2 * 32
 

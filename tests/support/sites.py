@@ -6,7 +6,7 @@ from dataclasses import replace
 from geo_diloco.demo.files import toml_from_manifest
 from geo_diloco.manifest import DataSpec, EvalSpec, ModelSpec, StopSpec, SyncSpec
 from geo_diloco.node import amend, folder_status
-from geo_diloco.training.planning.presets import demo_manifest
+from geo_diloco.planning.recipes.presets import demo_manifest
 from tests.support.peers import Peers
 from tests.support.ports import free_port
 from tests.support.waiting import LIMIT_S

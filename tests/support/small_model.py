@@ -2,7 +2,7 @@
 
 from torch import nn
 
-from geo_diloco.training.models.builder import model_factory
+from geo_diloco.models.builder import model_factory
 
 
 @model_factory

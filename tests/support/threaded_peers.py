@@ -15,9 +15,9 @@ from geo_diloco.manifest import ElectionSpec, ModelSpec, StopSpec, SyncSpec
 from geo_diloco.monitoring.health import assess
 from geo_diloco.node import Founder
 from geo_diloco.node.api.standby import Standby
+from geo_diloco.planning.recipes.presets import demo_manifest
 from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.runtime.wire.status import RunStatus
-from geo_diloco.training.planning.presets import demo_manifest
 from tests.support.waiting import LEASE_S, LIMIT_S
 
 

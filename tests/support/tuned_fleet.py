@@ -4,10 +4,10 @@ from dataclasses import replace
 from types import SimpleNamespace
 
 from geo_diloco.config import manifest_from_toml
+from geo_diloco.planning.rules.tuner import REVIEW_MS, _TermTuner
 from geo_diloco.protocol.plan import planned_step_tokens, rules_with_plan
 from geo_diloco.protocol.syncer.fleet import FleetView, LearnerView
 from geo_diloco.protocol.syncer.timing import ON_TIME
-from geo_diloco.tuning.tuner import REVIEW_MS, _TermTuner
 
 BUDGET = 200 * 1024
 RATE = 0.001

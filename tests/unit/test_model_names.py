@@ -8,7 +8,7 @@ from huggingface_hub.errors import EntryNotFoundError
 from geo_diloco.common.model_names import refuse_gguf
 from geo_diloco.errors import ModelError
 from geo_diloco.manifest import ModelSpec
-from geo_diloco.training.models.hub import weight_files, with_config
+from geo_diloco.models.hub import weight_files, with_config
 
 REFUSAL = "can't train or load GGUF; name the original model"
 

@@ -14,11 +14,11 @@ import torch
 import geo_diloco
 from benchmarks.race.task import CONTEXT, TASKS, ByteTransformer, heldout_rows
 from benchmarks.race.worker import PORT, Job, PacedSteps, publish
+from geo_diloco.learner.evaluation.heldout import Evaluator
 from geo_diloco.node import run_standby
+from geo_diloco.planning.recipes.manifest_text import script_manifest_text
+from geo_diloco.planning.recipes.recipe import factory_recipe
 from geo_diloco.runtime.discovery.dht import load_library
-from geo_diloco.training.evaluation.heldout import Evaluator
-from geo_diloco.training.planning.manifest_text import script_manifest_text
-from geo_diloco.training.planning.recipe import factory_recipe
 
 EVALUATE_EVERY_S = {"small": 2.0, "large": 4.0}
 

@@ -14,15 +14,15 @@ import torch
 from torch import Tensor, nn
 
 from geo_diloco.bench.harness.usage import check_memory
+from geo_diloco.data.tokens import TokenStream
+from geo_diloco.learner.loop.builtin import inner_step, make_optimizer, training_loss
 from geo_diloco.manifest import DataSpec, ModelSpec, RunManifest
+from geo_diloco.models.builder import build_model
 from geo_diloco.numerics.fragments import Layout, gather, layout_from_module, named_trainable
 from geo_diloco.numerics.merge import StreamingMerge, outer_gradient
 from geo_diloco.numerics.outer import outer_update
-from geo_diloco.training.data.tokens import TokenStream
-from geo_diloco.training.loop.builtin import inner_step, make_optimizer, training_loss
-from geo_diloco.training.models.builder import build_model
-from geo_diloco.training.planning.presets import demo_manifest, demo_model_config
-from geo_diloco.training.planning.recipe import make_recipe
+from geo_diloco.planning.recipes.presets import demo_manifest, demo_model_config
+from geo_diloco.planning.recipes.recipe import make_recipe
 
 NUM_LEARNERS = 2
 ANCHOR_STEPS = 120

@@ -29,19 +29,19 @@ from geo_diloco.bench.harness.runs import start_founder
 from geo_diloco.bench.memory.run import llama_config
 from geo_diloco.config import PeerConfig, load_peer_config
 from geo_diloco.demo.processes import Children
+from geo_diloco.devices.accelerators import device_module, free_memory
+from geo_diloco.devices.memory import empty_caches, is_out_of_memory
+from geo_diloco.devices.streams import add_from_host, copy_to_host, host_buffer
 from geo_diloco.errors import ResourceError
+from geo_diloco.learner.loop import builtin as loop
 from geo_diloco.manifest import DataSpec, ElectionSpec, EvalSpec, InnerSpec, ModelSpec, RunManifest, StopSpec, SyncSpec
+from geo_diloco.models.builder import build_model, run_layout
 from geo_diloco.node.machine.gpus import gpu_problem, platform_text
 from geo_diloco.node.machine.hardware import claim_device, device_text, pick_dtype
 from geo_diloco.node.machine.memory import resident_memory
 from geo_diloco.node.resources.estimates import LIBRARY_BYTES, host_bytes
 from geo_diloco.node.resources.fitting import fit_learner
 from geo_diloco.runtime.discovery.availability import absence_text, has_dht
-from geo_diloco.training.devices import device_module, free_memory
-from geo_diloco.training.lifecycle.memory import empty_caches, is_out_of_memory
-from geo_diloco.training.loop import builtin as loop
-from geo_diloco.training.models.builder import build_model, run_layout
-from geo_diloco.training.state.streams import add_from_host, copy_to_host, host_buffer
 from geo_diloco.version import __version__
 
 WARM_UP_STEPS = 2

@@ -9,16 +9,16 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from geo_diloco.data.chat.batch import Batch, MaskedBatch, model_inputs
+from geo_diloco.data.chat.packing import START, TRAINED
+from geo_diloco.devices.accelerators import device_module, has_fused_attention
+from geo_diloco.learner.loop import builtin as loop
+from geo_diloco.learner.loop.loss_scaling import LoopPrecision
 from geo_diloco.manifest import InnerSpec, LoraSpec, ModelSpec, RunManifest
-from geo_diloco.training.chat.batch import Batch, MaskedBatch, model_inputs
-from geo_diloco.training.chat.packing import START, TRAINED
-from geo_diloco.training.devices import device_module, has_fused_attention
-from geo_diloco.training.loop import builtin as loop
-from geo_diloco.training.loop.loss_scaling import LoopPrecision
-from geo_diloco.training.models.builder import build_model
-from geo_diloco.training.models.frozen import has_quantizer
-from geo_diloco.training.models.kernels import fast_kernels
-from geo_diloco.training.models.lora import add_adapters, quantize_base_
+from geo_diloco.models.builder import build_model
+from geo_diloco.models.frozen import has_quantizer
+from geo_diloco.models.kernels import fast_kernels
+from geo_diloco.models.lora import add_adapters, quantize_base_
 
 LOSS_TOLERANCE = 0.01
 COSINE_MIN = 0.98

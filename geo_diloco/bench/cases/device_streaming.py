@@ -13,12 +13,12 @@ import torch
 from torch import Tensor
 
 from geo_diloco.bench.cases.device_paths import backward, device_time, take_gradient
+from geo_diloco.learner.loop import builtin as loop
 from geo_diloco.manifest import LoraSpec, ModelSpec
-from geo_diloco.training.loop import builtin as loop
-from geo_diloco.training.models.base_weights import BASE_PREFIX
-from geo_diloco.training.models.builder import build_model
-from geo_diloco.training.models.frozen import Placement, Streaming, has_quantizer
-from geo_diloco.training.models.hub import no_progress_bar
+from geo_diloco.models.base_weights import BASE_PREFIX
+from geo_diloco.models.builder import build_model
+from geo_diloco.models.frozen import Placement, Streaming, has_quantizer
+from geo_diloco.models.hub import no_progress_bar
 
 GRADIENT_TOLERANCE = 0.01
 """The largest relative error. It is not zero, because a GPU's attention sums in a varying order."""

@@ -23,10 +23,10 @@ from geo_diloco.numerics.codecs import frame
 from geo_diloco.numerics.fragments import Layout, TensorSpec
 from geo_diloco.numerics.merge import StreamingMerge
 from geo_diloco.numerics.outer import apply_update, outer_update
+from geo_diloco.planning.recipes.presets import demo_manifest
 from geo_diloco.protocol.effects import Merge, MergeInput
 from geo_diloco.protocol.messages import BlobRef
 from geo_diloco.runtime.outer_state import OuterState
-from geo_diloco.training.planning.presets import demo_manifest
 
 WEIGHT = 1024.0
 TENSOR_ELEMENTS = 1 << 20

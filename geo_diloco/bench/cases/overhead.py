@@ -274,9 +274,9 @@ def measure_window(*, seconds: float, invite: str, run_dir: Path | None) -> dict
     import torch
 
     import geo_diloco
-    from geo_diloco.training.data.tokens import TokenStream
-    from geo_diloco.training.models.builder import build_model
-    from geo_diloco.training.planning.presets import demo_manifest
+    from geo_diloco.data.tokens import TokenStream
+    from geo_diloco.models.builder import build_model
+    from geo_diloco.planning.recipes.presets import demo_manifest
 
     torch.set_num_threads(1)
     if not invite:
@@ -293,7 +293,7 @@ class _TimedLoop:
     """A training loop that runs in turns."""
 
     def __init__(self, model: Any, inner: Any) -> None:
-        from geo_diloco.training.loop.builtin import make_optimizer
+        from geo_diloco.learner.loop.builtin import make_optimizer
 
         self.model, self.optimizer, self._clip = model, make_optimizer(model, inner), inner.gradient_clip
         self.learner: Any = None
@@ -325,7 +325,7 @@ class _TimedLoop:
         return bool(sys.stdin.readline())
 
     def _train(self, batches: Iterator[Any], is_over: Callable[[TurnUsage], bool]) -> TurnUsage:
-        from geo_diloco.training.loop.builtin import inner_step, training_loss
+        from geo_diloco.learner.loop.builtin import inner_step, training_loss
 
         usage, queued_s = TurnUsage(), _scheduler_times(threading.get_native_id())[1]
         began, thread_s, process_s = time.perf_counter(), time.thread_time(), time.process_time()

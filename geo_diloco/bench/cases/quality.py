@@ -1,6 +1,6 @@
 """`bench quality`: compare a demo's loss with synchronous DiLoCo and with lone learners, at equal tokens.
 
-The demo runs first, in real processes. The baselines (`training/experiments/baselines.py`) then take as many inner
+The demo runs first, in real processes. The baselines (`sim/train/baselines.py`) then take as many inner
 steps as each learner's tape shows. All use the same held-out sequences.
 """
 
@@ -56,20 +56,20 @@ def steps_of(learner: Path) -> int:
 def _manifest(minutes: float, num_learners: int) -> Any:
     import torch
 
-    from geo_diloco.training.planning.presets import demo_manifest
+    from geo_diloco.planning.recipes.presets import demo_manifest
 
     torch.set_num_threads(1)
     return demo_run(demo_manifest(), minutes=minutes, num_learners=num_learners)
 
 
 def _synchronous(minutes: float, num_learners: int, steps: list[int]) -> tuple[float, int]:
-    from geo_diloco.training.experiments.baselines import synchronous_diloco
+    from geo_diloco.sim.train.baselines import synchronous_diloco
 
     result = synchronous_diloco(_manifest(minutes, num_learners), steps)
     return result.heldout, result.num_tokens
 
 
 def _alone(minutes: float, num_learners: int, index: int, steps: int) -> float:
-    from geo_diloco.training.experiments.baselines import alone
+    from geo_diloco.sim.train.baselines import alone
 
     return alone(_manifest(minutes, num_learners), index, steps).heldout

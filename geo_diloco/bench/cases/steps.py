@@ -47,8 +47,8 @@ def train_measured(*, invite: str, run_dir: Path, record: Path) -> None:
     import torch
 
     import geo_diloco
+    from geo_diloco.learner.loop.builtin import inner_step, make_optimizer, training_loss
     from geo_diloco.runtime.driver import now_ms
-    from geo_diloco.training.loop.builtin import inner_step, make_optimizer, training_loss
 
     torch.set_num_threads(1)
     watch = BlockingCallRecorder()

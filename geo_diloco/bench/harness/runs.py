@@ -18,7 +18,7 @@ E = TypeVar("E")
 
 def long_demo(**model_config: int) -> RunManifest:
     """Return the demo's manifest, with a stop rule that no benchmark reaches and these model settings."""
-    from geo_diloco.training.planning.presets import demo_manifest
+    from geo_diloco.planning.recipes.presets import demo_manifest
 
     demo = demo_manifest()
     model = replace(demo.model, config={**(demo.model.config or {}), **model_config})

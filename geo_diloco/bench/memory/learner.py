@@ -16,12 +16,12 @@ from torch import Tensor, nn
 
 from geo_diloco.bench.harness.usage import reset_peak_memory
 from geo_diloco.config import manifest_from_bytes
+from geo_diloco.learner.loop.builtin import make_optimizer, optimizer_step, training_loss
 from geo_diloco.manifest import RunManifest
+from geo_diloco.models.builder import build_model
 from geo_diloco.node import join
 from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.node.machine.memory import resident_memory
-from geo_diloco.training.loop.builtin import make_optimizer, optimizer_step, training_loss
-from geo_diloco.training.models.builder import build_model
 
 _NOISE_ELEMENTS = 1 << 18
 

@@ -16,12 +16,12 @@ from geo_diloco.demo.files import toml_from_manifest
 from geo_diloco.demo.processes import Child, Children, LoggedFailure
 from geo_diloco.errors import ConfigError, ResourceError
 from geo_diloco.manifest import DataSpec, ElectionSpec, EvalSpec, InnerSpec, ModelSpec, RunManifest, StopSpec, SyncSpec
+from geo_diloco.models.builder import run_layout
 from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.node.machine.memory import available_memory, resident_memory
 from geo_diloco.node.resources.estimates import Role, estimate
 from geo_diloco.protocol.messages import Commit
 from geo_diloco.runtime.wire.signed import Signed, open_entry
-from geo_diloco.training.models.builder import run_layout
 
 _PYTHON = (sys.executable, "-P", "-m")
 SIZES = {

@@ -17,7 +17,7 @@ import torch
 from torch import Tensor, nn
 
 from geo_diloco.bench.star.plan import NUM_TENSORS, ROW, num_rows_for
-from geo_diloco.training.models.builder import model_factory
+from geo_diloco.models.builder import model_factory
 
 PARAMETERS_MAX = 2_000_000_000
 RECORD_EVERY_S = 0.5

@@ -140,7 +140,7 @@ class Director:
         return str(ready["maddrs"][0])
 
     def _write_manifest(self) -> None:
-        from geo_diloco.training.planning.presets import demo_manifest
+        from geo_diloco.planning.recipes.presets import demo_manifest
 
         run = demo_run(demo_manifest(), minutes=self._options.minutes, num_learners=self._options.num_learners)
         self._files.manifest.write_text(toml_from_manifest(run), encoding="utf-8")

@@ -17,10 +17,10 @@ from geo_diloco.cli.options import answer, check_number, say
 from geo_diloco.errors import ConfigError
 
 if TYPE_CHECKING:
+    from geo_diloco.planning.recipes.presets import ModelName
     from geo_diloco.sim.train.arms import Arm
     from geo_diloco.sim.train.fleet import TrainingFleet
     from geo_diloco.sim.train.results import ArmResult
-    from geo_diloco.training.planning.presets import ModelName
 
 LEARNERS_MAX = 64
 TOKENS = 1_000_000
@@ -273,7 +273,7 @@ def _check_lockstep(lockstep: bool, *, faults: Path | None, add_at: list[str] | 
 
 
 def _model(given: str) -> ModelName:
-    from geo_diloco.training.planning.presets import ModelName
+    from geo_diloco.planning.recipes.presets import ModelName
 
     known: dict[str, ModelName] = {name: name for name in get_args(ModelName)}
     if given not in known:

@@ -98,7 +98,7 @@ class GroupCrew:
     """Gives each member its own invites to one run, revokes them with its rights, and records what it contributes."""
 
     def __init__(self, host: GroupHost, run_dir: Path, manifest: RunManifest) -> None:
-        from geo_diloco.training.models.base_weights import base_assets
+        from geo_diloco.models.base_weights import base_assets
 
         self._host = host
         self._run_dir = run_dir

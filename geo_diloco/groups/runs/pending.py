@@ -14,9 +14,9 @@ from pathlib import Path
 
 from geo_diloco.config import state_root
 from geo_diloco.node.folder.rundir import RunDir, disk_failures, read_manifest
+from geo_diloco.planning.data_keys import source_path
+from geo_diloco.planning.request import RunRequest
 from geo_diloco.runtime.storage.disk import atomic_write
-from geo_diloco.tools.planning.data_keys import source_path
-from geo_diloco.tools.planning.request import RunRequest
 
 FILES_MAX = 10_000
 READ_BYTES_MAX = 256 << 20

@@ -10,6 +10,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self
 
+from geo_diloco.common.imports import lasting_imports
 from geo_diloco.common.machine_settings import NO_HOST
 from geo_diloco.common.observability import EventLog
 from geo_diloco.config import PeerConfig, peer_config_from
@@ -27,7 +28,6 @@ from geo_diloco.node.folder.rundir import RunDir, read_manifest
 from geo_diloco.runtime.discovery.contacts import Contacts
 from geo_diloco.runtime.wire.group import AWAITED_MAX, GroupStage, MemberState
 from geo_diloco.runtime.wire.status import RunStatus
-from geo_diloco.training.lifecycle.imports import lasting_imports
 
 if TYPE_CHECKING:
     from geo_diloco.node.api.founder import Founder

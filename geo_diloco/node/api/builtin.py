@@ -5,15 +5,15 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NamedTuple
 
+from geo_diloco.common.observability import one_line
 from geo_diloco.config import PeerConfig
 from geo_diloco.errors import ModelError
+from geo_diloco.learner.loop.builtin import train
 from geo_diloco.manifest import RunManifest
 from geo_diloco.node.api.fitting import PeerFitting
 from geo_diloco.node.api.launch import open_peer
 from geo_diloco.node.api.peer import Peer
 from geo_diloco.runtime.wire.invite import Invite
-from geo_diloco.training.loop.builtin import train
-from geo_diloco.training.models.hub import one_line
 
 
 class Participation(NamedTuple):

@@ -9,7 +9,10 @@ import torch
 from torch import nn
 
 from geo_diloco.config import PeerConfig
+from geo_diloco.devices.accelerators import cap_allocator, select_device
+from geo_diloco.devices.heap import keep_free_memory
 from geo_diloco.manifest import RunManifest
+from geo_diloco.models.frozen import Placement, Streaming
 from geo_diloco.node.api.session import PeerSession
 from geo_diloco.node.api.sidecar import STANDBY_PERCENT, learner_settings, split_limits
 from geo_diloco.node.machine.hardware import claim_device, device_text, device_warning, pick_dtype
@@ -25,9 +28,6 @@ from geo_diloco.node.resources.fitting import TrainingPlan, fit_learner, smaller
 from geo_diloco.node.resources.preflight import checked_layout
 from geo_diloco.numerics.fragments import Layout
 from geo_diloco.numerics.selfcheck import check_arithmetic, check_kernels
-from geo_diloco.training.devices import cap_allocator, select_device
-from geo_diloco.training.lifecycle.heap import keep_free_memory
-from geo_diloco.training.models.frozen import Placement, Streaming
 
 LARGE_DOWNLOAD_BYTES = 500_000_000
 """A smaller download is not worth fitting the model twice."""

@@ -17,6 +17,8 @@ from weakref import WeakValueDictionary
 from geo_diloco.config import PeerConfig, peer_config_from
 from geo_diloco.config.peer import SIDECAR_VARIABLE
 from geo_diloco.errors import ConfigError, UserError
+from geo_diloco.learner.distributed.agreement import RankAgreement
+from geo_diloco.learner.distributed.group import launched_ranks
 from geo_diloco.manifest import RunManifest
 from geo_diloco.node.api.fitting import RunCheck
 from geo_diloco.node.api.founder import Founder, ListeningPeer
@@ -31,8 +33,6 @@ from geo_diloco.runtime.discovery.availability import require_dht_for_standby
 from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.runtime.wire.invite_source import FROM_ENVIRONMENT, invite_text
 from geo_diloco.runtime.wire.status import RunStatus
-from geo_diloco.training.distributed.agreement import RankAgreement
-from geo_diloco.training.distributed.group import launched_ranks
 
 SLOW_COLLECTION_S = 0.03
 UNFREEZE_EVERY_S = 1800.0

@@ -20,8 +20,25 @@ from torch import Tensor, nn
 from torch.utils.data import Sampler, SequentialSampler
 
 from geo_diloco.config import PeerConfig
+from geo_diloco.data.chat.batch import Batch, as_batch, model_inputs
 from geo_diloco.errors import UserError
+from geo_diloco.learner.evaluation.heldout import Evaluator
+from geo_diloco.learner.evaluation.samples import ReportSampler
+from geo_diloco.learner.integrations.dataset import PeerDataset
+from geo_diloco.learner.integrations.fingerprint import describe_data
+from geo_diloco.learner.integrations.hooks import LossGetter, StepHooks, TrainingFinished, unwrap_optimizers
+from geo_diloco.learner.integrations.lightning import LightningHooks, lightning_callback_class
+from geo_diloco.learner.integrations.meter import StepMeter, TokenCount
+from geo_diloco.learner.integrations.rows import LeasedSampler
+from geo_diloco.learner.integrations.schedules import OWN_LOOP_SCHEDULE
+from geo_diloco.learner.integrations.workload import ScriptPeer
+from geo_diloco.learner.step import Learner, LearnerSetup
+from geo_diloco.learner.training_state import Optimizers, TrainingState, check_model_and_optimizers
 from geo_diloco.manifest import RunManifest
+from geo_diloco.models.builder import build_model, load_lora_base
+from geo_diloco.models.frozen import Placement
+from geo_diloco.models.isolation import disable_cache
+from geo_diloco.models.script_model import with_run_names
 from geo_diloco.node.api.fitting import PeerFitting, RunCheck
 from geo_diloco.node.api.metrics import serve_metrics
 from geo_diloco.node.api.reading import PeerReader
@@ -38,26 +55,9 @@ from geo_diloco.node.roles.outbound import InitialState
 from geo_diloco.node.startup.relay import check_relay
 from geo_diloco.numerics.fragments import Layout
 from geo_diloco.runtime.wire.invite import Invite
-from geo_diloco.training.chat.batch import Batch, as_batch, model_inputs
-from geo_diloco.training.chat.isolation import disable_cache
-from geo_diloco.training.evaluation.heldout import Evaluator
-from geo_diloco.training.evaluation.samples import ReportSampler
-from geo_diloco.training.integrations.dataset import PeerDataset
-from geo_diloco.training.integrations.fingerprint import describe_data
-from geo_diloco.training.integrations.hooks import LossGetter, StepHooks, TrainingFinished, unwrap_optimizers
-from geo_diloco.training.integrations.lightning import LightningHooks, lightning_callback_class
-from geo_diloco.training.integrations.meter import StepMeter, TokenCount
-from geo_diloco.training.integrations.rows import LeasedSampler
-from geo_diloco.training.integrations.schedules import OWN_LOOP_SCHEDULE
-from geo_diloco.training.integrations.workload import ScriptPeer
-from geo_diloco.training.learner.step import Learner, LearnerSetup
-from geo_diloco.training.models.builder import build_model, load_lora_base
-from geo_diloco.training.models.frozen import Placement
-from geo_diloco.training.models.script_model import with_run_names
-from geo_diloco.training.state.local import Optimizers, TrainingState, check_model_and_optimizers
 
 if TYPE_CHECKING:
-    from geo_diloco.training.integrations.trainer import LearnerCallback
+    from geo_diloco.learner.integrations.trainer import LearnerCallback
 
 
 class Peer:
@@ -460,7 +460,7 @@ class Peer:
             Trainer(model, arguments, train_dataset=peer.dataset(), callbacks=[peer.trainer_callback()]).train()
             ```
         """
-        from geo_diloco.training.integrations import trainer  # transformers is slow to import
+        from geo_diloco.learner.integrations import trainer  # transformers is slow to import
 
         if self.manifest.script is None:
             return trainer.LearnerCallback(self.learner, tokens, self.device)
@@ -491,8 +491,8 @@ class Peer:
             trainer.callbacks = [*others, callback_class(peer, self.layout if spec.architecture is None else None)]
             trainer.fit = self._leaving_after(trainer.fit)
         elif hasattr(trainer, "add_callback"):
-            from geo_diloco.training.integrations import trainer as integration
-            from geo_diloco.training.models.reference import align_reference
+            from geo_diloco.learner.integrations import trainer as integration
+            from geo_diloco.models.reference import align_reference
 
             if hasattr(trainer, "ref_model"):
                 align_reference(trainer.model, trainer.ref_model, spec, self._assets)

@@ -16,7 +16,18 @@ from torch import Tensor, nn
 
 from geo_diloco.common.observability import stderr_log
 from geo_diloco.config import PeerConfig, default_root
+from geo_diloco.data.chat.batch import as_batch, loss_weight
 from geo_diloco.errors import ConfigError, UserError
+from geo_diloco.learner.distributed.calls import RankCalls
+from geo_diloco.learner.distributed.failures import is_connection_error, rank_failures
+from geo_diloco.learner.distributed.files import RankFiles
+from geo_diloco.learner.distributed.gradients import GradientAverager
+from geo_diloco.learner.distributed.group import RankGroup
+from geo_diloco.learner.distributed.learner import DistributedLearner
+from geo_diloco.learner.distributed.state import DistributedState
+from geo_diloco.learner.distributed.watchdog import RankWatchdog
+from geo_diloco.learner.step import Learner
+from geo_diloco.learner.training_state import Optimizers
 from geo_diloco.manifest import RunManifest
 from geo_diloco.node.api.peer import Peer
 from geo_diloco.node.control.limits import UsageLimits
@@ -27,17 +38,6 @@ from geo_diloco.node.resources.estimates import batches_per_step
 from geo_diloco.node.resources.fitting import CHOICES
 from geo_diloco.numerics.fragments import Layout
 from geo_diloco.system.processes import lower_priority
-from geo_diloco.training.chat.batch import as_batch, loss_weight
-from geo_diloco.training.distributed.calls import RankCalls
-from geo_diloco.training.distributed.failures import is_connection_error, rank_failures
-from geo_diloco.training.distributed.files import RankFiles
-from geo_diloco.training.distributed.gradients import GradientAverager
-from geo_diloco.training.distributed.group import RankGroup
-from geo_diloco.training.distributed.learner import DistributedLearner
-from geo_diloco.training.distributed.state import DistributedState
-from geo_diloco.training.distributed.watchdog import RankWatchdog
-from geo_diloco.training.learner.step import Learner
-from geo_diloco.training.state.local import Optimizers
 
 T = TypeVar("T")
 FOLDER_WAIT_S = 120.0
@@ -125,7 +125,7 @@ class DistributedPeer(Peer):
             return self.layout, {name: getattr(self.config, name) for name in CHOICES}, self._fitting.replicas
 
         if fit and self.config.parallel == "fsdp":
-            from geo_diloco.training.distributed.parallel import check_fsdp_support  # slow to import
+            from geo_diloco.learner.distributed.parallel import check_fsdp_support  # slow to import
 
             check_fsdp_support()
         self._layout, settings, replicas = self._call("peer.prepare", prepare)

@@ -10,7 +10,15 @@ from typing import TypeVar
 from torch import Tensor
 
 from geo_diloco.config import PeerConfig
+from geo_diloco.data.chat.batch import Batch, as_batch
+from geo_diloco.data.chat.splitting import StepSplitter
+from geo_diloco.data.streaming import DataSource
+from geo_diloco.data.tokens import TokenStream
 from geo_diloco.errors import UserError
+from geo_diloco.learner.integrations.rows import RowSource
+from geo_diloco.learner.port import RunSchedule
+from geo_diloco.learner.step import Learner
+from geo_diloco.learner.step_size import SEQUENCE_PARTS, StepSizer, step_clock
 from geo_diloco.node.api.session import PeerSession
 from geo_diloco.node.api.sidecar import learner_settings
 from geo_diloco.node.control.limits import UsageLimits
@@ -22,14 +30,6 @@ from geo_diloco.node.resources.batch_limit import BatchLimit
 from geo_diloco.protocol.effects import StartTraining
 from geo_diloco.protocol.messages import BlobRef
 from geo_diloco.runtime.storage.store import BlobStore
-from geo_diloco.training.chat.batch import Batch, as_batch
-from geo_diloco.training.chat.splitting import StepSplitter
-from geo_diloco.training.data.streaming import DataSource
-from geo_diloco.training.data.tokens import TokenStream
-from geo_diloco.training.integrations.rows import RowSource
-from geo_diloco.training.learner.port import RunSchedule
-from geo_diloco.training.learner.step import Learner
-from geo_diloco.training.learner.step_size import SEQUENCE_PARTS, StepSizer, step_clock
 
 _B = TypeVar("_B")
 

@@ -11,10 +11,10 @@ from torch.optim import Optimizer
 from geo_diloco.common.description import DESCRIPTION_BYTES_MAX, Description, description_bytes
 from geo_diloco.errors import ModelError
 from geo_diloco.manifest import ModelSpec
+from geo_diloco.models.script_inputs import describe_embedding, describe_inputs
+from geo_diloco.models.script_model import refound_remedy, transformers_model
+from geo_diloco.models.script_settings import describe_model, describe_problem
 from geo_diloco.node.api.session import PeerSession
-from geo_diloco.training.models.script_inputs import describe_embedding, describe_inputs
-from geo_diloco.training.models.script_model import refound_remedy, transformers_model
-from geo_diloco.training.models.script_settings import describe_model, describe_problem
 
 
 class ScriptDescriber:

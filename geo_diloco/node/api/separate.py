@@ -14,19 +14,19 @@ from torch import nn
 
 from geo_diloco.config import PeerConfig
 from geo_diloco.config.listen import offset_port
+from geo_diloco.devices.accelerators import accelerator_type
 from geo_diloco.errors import UserError
+from geo_diloco.learner.integrations.hooks import unwrap_optimizers
+from geo_diloco.learner.integrations.meter import TokenCount
+from geo_diloco.learner.step import Learner
+from geo_diloco.learner.training_state import Optimizers
 from geo_diloco.node.api.fitting import RunCheck
 from geo_diloco.node.api.peer import Peer
 from geo_diloco.node.machine.gpus import usable_gpus
 from geo_diloco.runtime.wire.invite import Invite
-from geo_diloco.training.devices import accelerator_type
-from geo_diloco.training.integrations.hooks import unwrap_optimizers
-from geo_diloco.training.integrations.meter import TokenCount
-from geo_diloco.training.learner.step import Learner
-from geo_diloco.training.state.local import Optimizers
 
 if TYPE_CHECKING:
-    from geo_diloco.training.integrations.trainer import LearnerCallback
+    from geo_diloco.learner.integrations.trainer import LearnerCallback
 
 
 class SeparatePeer(Peer):

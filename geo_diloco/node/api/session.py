@@ -9,6 +9,7 @@ from typing import Any
 from geo_diloco.common.observability import EventLog, stderr_log
 from geo_diloco.config import PeerConfig
 from geo_diloco.errors import RefusedError, TransferError, UserError
+from geo_diloco.learner.step import Learner
 from geo_diloco.manifest import RunManifest
 from geo_diloco.node.addresses.settings import uses_dht
 from geo_diloco.node.api.sidecar import Sidecar
@@ -25,7 +26,6 @@ from geo_diloco.numerics.fragments import Layout
 from geo_diloco.runtime.discovery.dht import load_library
 from geo_diloco.runtime.net.client import post_samples
 from geo_diloco.runtime.wire.invite import Invite
-from geo_diloco.training.learner.step import Learner
 
 LEAVE_S = 30.0
 """Timeout for a shutdown without a checkpoint. Its steps have shorter timeouts, so only a stalled disk reaches it."""

@@ -8,8 +8,8 @@ import time
 from geo_diloco.common.observability import EventLog
 from geo_diloco.config import PeerConfig
 from geo_diloco.config.hours import Hours
+from geo_diloco.learner.lifecycle.control import TrainingControl
 from geo_diloco.node.control.sensors import MachineUse, UseSensor, on_battery
-from geo_diloco.training.lifecycle.control import TrainingControl
 
 BUSY_LOAD = 0.25
 BUSY_S = 10.0

@@ -8,11 +8,11 @@ import psutil
 
 from geo_diloco.common.observability import compared_sizes
 from geo_diloco.config import PeerConfig
+from geo_diloco.devices.heap import release_free_memory
 from geo_diloco.errors import ResourceError
 from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.node.machine.memory import available_memory, resident_memory
 from geo_diloco.system.processes import mapped_bytes
-from geo_diloco.training.lifecycle.heap import release_free_memory
 
 GRACE_S = 30.0
 """How long a limit may be exceeded, which gives a smaller micro-batch or pruning time to work."""

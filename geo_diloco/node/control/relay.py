@@ -13,9 +13,9 @@ from typing import Any
 import torch.distributed as dist
 
 from geo_diloco.errors import GeoDilocoError, SlowError
+from geo_diloco.learner.distributed.failures import rank_failures
+from geo_diloco.learner.distributed.group import RankGroup
 from geo_diloco.node.control.supervisor import PeerSupervisor
-from geo_diloco.training.distributed.failures import rank_failures
-from geo_diloco.training.distributed.group import RankGroup
 
 POLL_S = 0.2
 STATUS_WAIT_S = 30.0

@@ -14,13 +14,13 @@ from geo_diloco import system
 from geo_diloco.common.observability import EventLog
 from geo_diloco.config import PeerConfig
 from geo_diloco.errors import ConfigError, ResourceError
+from geo_diloco.learner.lifecycle.control import TrainingControl
 from geo_diloco.node.control.channel import MANUAL_PAUSE, CommandServer, PeerState
 from geo_diloco.node.control.conditions import PauseConditions
 from geo_diloco.node.control.deadline import LeaveDeadline
 from geo_diloco.node.control.limits import UsageLimits
 from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.system.desktop import WakeLock
-from geo_diloco.training.lifecycle.control import TrainingControl
 
 CHECK_S = 2.0
 REPORT_S = 60.0

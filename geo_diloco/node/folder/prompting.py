@@ -5,10 +5,10 @@ from __future__ import annotations
 from contextlib import suppress
 from pathlib import Path
 
+from geo_diloco.data.chat.prompting import Prompting, stated_prompting
 from geo_diloco.errors import DataError
 from geo_diloco.manifest import RunManifest
 from geo_diloco.node.folder.row_descriptions import described_source
-from geo_diloco.training.chat.prompting import Prompting, stated_prompting
 
 PROMPTING_ASSET = "model/prompting.json"
 """It is among the model's files, which are all that an export from an invite downloads."""

@@ -9,6 +9,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
+from geo_diloco.common.observability import one_line
+from geo_diloco.learner.evaluation.samples import generate_answers, has_report
 from geo_diloco.manifest import PeerId
 from geo_diloco.node.context import NodeContext
 from geo_diloco.node.folder.corpus_summary import read_summary
@@ -19,8 +21,6 @@ from geo_diloco.protocol.messages import EvaluationRequest, LearnerLoss
 from geo_diloco.runtime.storage.archive import SnapshotArchive, best_snapshot
 from geo_diloco.runtime.wire.samples import ExactScore, Sample, SampledAnswers, SamplesInfo
 from geo_diloco.runtime.wire.status import AnswersInfo
-from geo_diloco.training.evaluation.samples import generate_answers, has_report
-from geo_diloco.training.models.hub import one_line
 
 ANSWERS_KEPT = 4
 """The number of sets of prompt answers in the status: the first set and the newest ones."""

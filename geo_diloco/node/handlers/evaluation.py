@@ -21,7 +21,10 @@ from dataclasses import dataclass, field
 from functools import cached_property, partial
 
 from geo_diloco.common.machine_settings import NO_HOST
+from geo_diloco.data.chat.batch import Batch
+from geo_diloco.devices.accelerators import accelerator_type
 from geo_diloco.errors import DataError
+from geo_diloco.learner.evaluation.cost import SLOW_S, is_large, is_slow_on_cpu
 from geo_diloco.manifest import Seq
 from geo_diloco.node.context import NodeContext
 from geo_diloco.node.corpus_index import source_names
@@ -39,9 +42,6 @@ from geo_diloco.protocol.messages import EvaluationRequest, LearnerLoss, complet
 from geo_diloco.runtime.driver import Driver, Interpreter
 from geo_diloco.runtime.wire.status import SourceLoss
 from geo_diloco.system import command_line
-from geo_diloco.training.chat.batch import Batch
-from geo_diloco.training.devices import accelerator_type
-from geo_diloco.training.evaluation.cost import SLOW_S, is_large, is_slow_on_cpu
 
 END_WAIT_S = 10.0
 """How long the end of the run waits for the measurement of a model that is not mapped, so that the chain records it."""

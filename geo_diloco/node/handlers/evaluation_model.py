@@ -15,7 +15,20 @@ from typing import TypeVar
 import torch
 from torch import Tensor, nn
 
+from geo_diloco.data.chat.batch import Batch
+from geo_diloco.devices.accelerators import free_memory, select_device
+from geo_diloco.devices.heap import release_free_memory
+from geo_diloco.learner.evaluation.heldout import Evaluator
+from geo_diloco.learner.evaluation.measuring import PassSettings, measure_loss
+from geo_diloco.learner.evaluation.samples import ReportSampler
+from geo_diloco.learner.loop.builtin import mixed_precision
 from geo_diloco.manifest import FragmentId
+from geo_diloco.models.attention import use_fast_attention
+from geo_diloco.models.buffers import unsynchronised_statistics
+from geo_diloco.models.builder import base_layout, build_model, server_placement
+from geo_diloco.models.frozen import Placement
+from geo_diloco.models.kernels import fast_kernels
+from geo_diloco.models.streaming import release_layers
 from geo_diloco.node.context import NodeContext
 from geo_diloco.node.machine.hardware import pick_device, pick_dtype
 from geo_diloco.node.resources.estimates import can_run_model
@@ -23,19 +36,6 @@ from geo_diloco.node.resources.weights import MappedWeights
 from geo_diloco.numerics.fragments import gather, scatter_
 from geo_diloco.runtime.driver import Driver
 from geo_diloco.system.processes import lower_thread_priority
-from geo_diloco.training.chat.batch import Batch
-from geo_diloco.training.devices import free_memory, select_device
-from geo_diloco.training.evaluation.heldout import Evaluator
-from geo_diloco.training.evaluation.measuring import PassSettings, measure_loss
-from geo_diloco.training.evaluation.samples import ReportSampler
-from geo_diloco.training.lifecycle.heap import release_free_memory
-from geo_diloco.training.loop.builtin import mixed_precision
-from geo_diloco.training.models.attention import use_fast_attention
-from geo_diloco.training.models.buffers import unsynchronised_statistics
-from geo_diloco.training.models.builder import base_layout, build_model, server_placement
-from geo_diloco.training.models.frozen import Placement
-from geo_diloco.training.models.kernels import fast_kernels
-from geo_diloco.training.models.streaming import release_layers
 
 T = TypeVar("T")
 NICENESS = 10

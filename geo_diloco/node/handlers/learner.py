@@ -19,6 +19,17 @@ from torch import Tensor
 from geo_diloco.common.retry import Backoff
 from geo_diloco.common.wording import text_of
 from geo_diloco.errors import BlobError, ExcludedError, RefusedError, RemoteProtocolError, RunDirError, TransferError
+from geo_diloco.learner.checkpoint.store import KEPT
+from geo_diloco.learner.port import (
+    AdoptOrder,
+    CatchUpOrder,
+    DiscardOrder,
+    ResetOrder,
+    RunSchedule,
+    SampleOrder,
+)
+from geo_diloco.learner.replica import Merge
+from geo_diloco.learner.reports import Report
 from geo_diloco.manifest import CodecSpec, Digest, FragmentId, PeerId
 from geo_diloco.node.context import NodeContext
 from geo_diloco.node.handlers.follower import FollowerHandler
@@ -60,17 +71,6 @@ from geo_diloco.runtime.net.client import TransferRefused
 from geo_diloco.runtime.net.control import check_peer_at
 from geo_diloco.runtime.transfer.sources import SourcePool, SyncerChangedError
 from geo_diloco.tape import to_json
-from geo_diloco.training.checkpoint.store import KEPT
-from geo_diloco.training.learner.port import (
-    AdoptOrder,
-    CatchUpOrder,
-    DiscardOrder,
-    ResetOrder,
-    RunSchedule,
-    SampleOrder,
-)
-from geo_diloco.training.learner.replica import Merge
-from geo_diloco.training.learner.reports import Report
 
 
 class _CachedMerge:

@@ -20,11 +20,11 @@ from typing import Any
 from torch import Tensor
 
 from geo_diloco.common.observability import EventLog, Level
+from geo_diloco.learner.checkpoint.store import WriteShards, begin_save
+from geo_diloco.learner.port import CatchUpOrder, FinishOrder, Order, RunSchedule
+from geo_diloco.learner.reports import Report, Reporter
 from geo_diloco.protocol.events import Saved, StepDone
 from geo_diloco.protocol.messages import EvaluationRequest
-from geo_diloco.training.checkpoint.store import WriteShards, begin_save
-from geo_diloco.training.learner.port import CatchUpOrder, FinishOrder, Order, RunSchedule
-from geo_diloco.training.learner.reports import Report, Reporter
 
 REPORTS_MAX = 256
 """The queue length from which a new step report replaces a step report at the end of the queue."""

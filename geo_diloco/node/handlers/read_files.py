@@ -5,6 +5,9 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 
+from geo_diloco.data.mixture import Mixture
+from geo_diloco.data.streaming import CURSOR_STRIDE, ChunkId, ChunkSource
+from geo_diloco.data.tokenizer import Encoder
 from geo_diloco.errors import DataError
 from geo_diloco.manifest import RunManifest
 from geo_diloco.node.corpus_index import all_origins
@@ -13,9 +16,6 @@ from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.protocol.amendments import DataChanges
 from geo_diloco.protocol.messages import Commit, Entry, LeaseChange
 from geo_diloco.runtime.storage.chain import read_entries
-from geo_diloco.training.data.mixture import Mixture
-from geo_diloco.training.data.streaming import CURSOR_STRIDE, ChunkId, ChunkSource
-from geo_diloco.training.data.tokenizer import Encoder
 
 NAMED_MAX = 12
 NAMES_CHARACTERS_MAX = 1500

@@ -8,6 +8,7 @@ from functools import partial
 from torch import Tensor
 
 from geo_diloco.errors import BlobError, RemoteProtocolError, TransferError
+from geo_diloco.learner.port import AuditJob
 from geo_diloco.node.context import NodeContext
 from geo_diloco.node.handlers.mailbox import Mailbox
 from geo_diloco.protocol.messages import Audit, Audited, BlobRef
@@ -16,7 +17,6 @@ from geo_diloco.protocol.syncer.inbox import blob_size_max
 from geo_diloco.runtime.driver import Driver
 from geo_diloco.runtime.outer_state import audit_losses
 from geo_diloco.runtime.transfer.sources import SourcePool
-from geo_diloco.training.learner.port import AuditJob
 
 
 class RequestedAudits:

@@ -19,12 +19,8 @@ from numpy.typing import NDArray
 
 from geo_diloco.common.observability import EventLog
 from geo_diloco.config import PeerConfig
-from geo_diloco.errors import DataError
-from geo_diloco.node.resources.estimates import available_memory
-from geo_diloco.protocol.amendments import DataChanges
-from geo_diloco.runtime.cgroups import num_processors
-from geo_diloco.training.data.mixture import Mixture
-from geo_diloco.training.data.streaming import (
+from geo_diloco.data.mixture import Mixture
+from geo_diloco.data.streaming import (
     CURSOR_STRIDE,
     ChunkId,
     ChunkSource,
@@ -33,6 +29,10 @@ from geo_diloco.training.data.streaming import (
     Sequences,
     resume,
 )
+from geo_diloco.errors import DataError
+from geo_diloco.node.resources.estimates import available_memory
+from geo_diloco.protocol.amendments import DataChanges
+from geo_diloco.runtime.cgroups import num_processors
 
 AHEAD_S = 300.0
 """The buffer aims to hold as much as training takes in this time."""

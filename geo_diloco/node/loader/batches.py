@@ -18,6 +18,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from geo_diloco.common.observability import EventLog
+from geo_diloco.data.streaming import LEFT_OUT
 from geo_diloco.errors import DataError
 from geo_diloco.manifest import DataSpec
 from geo_diloco.node.loader.ahead import Position, ReadAhead
@@ -27,7 +28,6 @@ from geo_diloco.protocol.events import SharesRead
 from geo_diloco.protocol.messages import ShareCursor
 from geo_diloco.protocol.shares.table import END, HELD_MAX
 from geo_diloco.runtime.driver import Driver
-from geo_diloco.training.data.streaming import LEFT_OUT
 
 PREFETCH_BATCHES = 16
 """The most batches that are queued. Reading resumes when half of them are left, which saves thread switches."""

@@ -12,10 +12,25 @@ from typing import Literal, NamedTuple
 import torch
 
 from geo_diloco.common.confinement import LentFolder
+from geo_diloco.common.model_names import is_hub_name
 from geo_diloco.common.observability import EventLog, printable, size_text
 from geo_diloco.config import PeerConfig
+from geo_diloco.data.cache import TokenCache
+from geo_diloco.data.chat.batch import Batch, as_batch
+from geo_diloco.data.chunks import content_digest, decompress
+from geo_diloco.data.index import CorpusIndex, FileList, open_reader
+from geo_diloco.data.local import chunk_function, files_digest, open_files, split_pattern
+from geo_diloco.data.mixture import Mixture, heldout_sequences, leading
+from geo_diloco.data.sources import Location, SourceUnavailable, is_remote
+from geo_diloco.data.sources.stores.retries import Retries
+from geo_diloco.data.stdlib import StdlibSource
+from geo_diloco.data.streaming import ChunkSource, DataSource
+from geo_diloco.data.survey import survey
+from geo_diloco.data.tokenizer import Encoder
+from geo_diloco.data.tokens import Tokens, TokenStream, evaluation_batches, share_tokens, whole_share
 from geo_diloco.errors import BlobError, ConsentError, DataError
 from geo_diloco.manifest import RunManifest
+from geo_diloco.models.corpus import run_encoder
 from geo_diloco.node.corpus_index import read_files, read_index, read_origins, source_names
 from geo_diloco.node.folder.corpus_summary import has_summary, read_summary
 from geo_diloco.node.folder.rundir import RunDir
@@ -23,21 +38,6 @@ from geo_diloco.node.startup.consent import is_member, is_trusted, lent_folder
 from geo_diloco.node.startup.copies import find_copies, has_sizes
 from geo_diloco.node.startup.corpus import chunk_ref, find_files, own_sources
 from geo_diloco.protocol.messages import BlobRef
-from geo_diloco.training.chat.batch import Batch, as_batch
-from geo_diloco.training.data.cache import TokenCache
-from geo_diloco.training.data.chunks import content_digest, decompress
-from geo_diloco.training.data.corpus import run_encoder
-from geo_diloco.training.data.index import CorpusIndex, FileList, open_reader
-from geo_diloco.training.data.local import chunk_function, files_digest, open_files, split_pattern
-from geo_diloco.training.data.mixture import Mixture, heldout_sequences, leading
-from geo_diloco.training.data.sources import Location, SourceUnavailable, is_remote
-from geo_diloco.training.data.sources.stores.retries import Retries
-from geo_diloco.training.data.stdlib import StdlibSource
-from geo_diloco.training.data.streaming import ChunkSource, DataSource
-from geo_diloco.training.data.survey import survey
-from geo_diloco.training.data.tokenizer import Encoder
-from geo_diloco.training.data.tokens import Tokens, TokenStream, evaluation_batches, share_tokens, whole_share
-from geo_diloco.training.models.hub import is_hub_name
 
 RETRY_S = 10.0
 

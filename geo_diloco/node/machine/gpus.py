@@ -14,9 +14,9 @@ from pathlib import Path
 import torch
 
 from geo_diloco import system
+from geo_diloco.devices.accelerators import accelerator_type, amd_architecture, device_module, is_integrated
 from geo_diloco.errors import ConfigError
 from geo_diloco.node.machine.torch_builds import ROCM_BUILD, XPU_BUILD, cuda_remedy, install_remedy
-from geo_diloco.training.devices import accelerator_type, amd_architecture, device_module, is_integrated
 
 PCI_DEVICES = Path("/sys/bus/pci/devices")
 ROCM_DEVICE = Path("/dev/kfd")

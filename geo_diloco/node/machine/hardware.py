@@ -13,12 +13,12 @@ from pathlib import Path
 import torch
 
 from geo_diloco.config import default_root
+from geo_diloco.devices.accelerators import accelerator_type, device_module, has_native_bfloat16
 from geo_diloco.errors import ConfigError
 from geo_diloco.manifest import ModelSpec, RunId
 from geo_diloco.node.machine.gpus import by_free_memory, gpu_problem, preferred_gpus, reserve_gpu, usable_gpus
 from geo_diloco.protocol.identity import HelloInfo
 from geo_diloco.runtime.cgroups import cpu_quota
-from geo_diloco.training.devices import accelerator_type, device_module, has_native_bfloat16
 from geo_diloco.version import __version__
 
 _reserved: set[int] = set()

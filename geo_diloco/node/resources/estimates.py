@@ -12,9 +12,14 @@ from torch import nn
 from geo_diloco.common.observability import compared_sizes
 from geo_diloco.config import PeerConfig
 from geo_diloco.config.peer import other_disk_remedy
+from geo_diloco.devices.accelerators import accelerator_type, free_memory, uses_main_memory
+from geo_diloco.devices.memory import local_part
 from geo_diloco.errors import DiskShortageError, ResourceError
+from geo_diloco.learner.distributed.group import launched_ranks
+from geo_diloco.learner.schedule import MERGES_MIN, STEPS_MIN
 from geo_diloco.manifest import RunManifest
 from geo_diloco.manifest.codecs import CODECS, typical_bits
+from geo_diloco.models.bounds import MemoryShortageError
 from geo_diloco.node.machine.memory import available_memory, is_on_ram_disk, memory_remedy
 from geo_diloco.node.resources.training_memory import ModelMemory, Workload
 from geo_diloco.numerics import fused
@@ -24,11 +29,6 @@ from geo_diloco.protocol.chain.retention import SPARE_VERSIONS
 from geo_diloco.runtime.cgroups import num_processors
 from geo_diloco.runtime.storage.disk import disk_space
 from geo_diloco.runtime.storage.store import DISK_RESERVE_BYTES
-from geo_diloco.training.devices import accelerator_type, free_memory, uses_main_memory
-from geo_diloco.training.distributed.group import launched_ranks
-from geo_diloco.training.learner.schedule import MERGES_MIN, STEPS_MIN
-from geo_diloco.training.lifecycle.memory import local_part
-from geo_diloco.training.models.bounds import MemoryShortageError
 
 __all__ = [
     "DiskShortageError",

@@ -11,18 +11,18 @@ import torch
 
 from geo_diloco.common.observability import compared_sizes, size_text
 from geo_diloco.config import PeerConfig
+from geo_diloco.devices.accelerators import free_memory, has_fused_attention, uses_main_memory
 from geo_diloco.errors import ConfigError, ResourceError
 from geo_diloco.manifest import ModelSpec, RunManifest
+from geo_diloco.models.base_weights import stored_precision
+from geo_diloco.models.builder import base_layout
+from geo_diloco.models.frozen import Placement, Streaming, has_quantizer
 from geo_diloco.node.machine.hardware import pick_device, pick_dtype
 from geo_diloco.node.machine.memory import memory_remedy
 from geo_diloco.node.resources import estimates as resources
 from geo_diloco.node.resources.streaming import StreamCost, stream_cost
 from geo_diloco.node.resources.training_memory import ModelMemory, Workload, by_block, frozen_tensor_bytes
 from geo_diloco.numerics.fragments import Layout
-from geo_diloco.training.devices import free_memory, has_fused_attention, uses_main_memory
-from geo_diloco.training.models.base_weights import stored_precision
-from geo_diloco.training.models.builder import base_layout
-from geo_diloco.training.models.frozen import Placement, Streaming, has_quantizer
 
 USABLE_SHARE = 0.9
 """The fraction of free memory that a plan may use, if any fits. The rest is for fragmentation and kernel workspaces."""

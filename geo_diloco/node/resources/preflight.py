@@ -10,16 +10,16 @@ from geo_diloco.common.observability import compared_sizes
 from geo_diloco.config import PeerConfig
 from geo_diloco.errors import LayoutError, ModelError, RemoteProtocolError, ResourceError
 from geo_diloco.manifest import RunManifest
+from geo_diloco.models.base_weights import BASE_PREFIX, base_assets
+from geo_diloco.models.bounds import MemoryShortageError, bounded_skeleton
+from geo_diloco.models.builder import FIXED_TENSORS, base_layout, build_skeleton, fixed_tensors, run_layout
+from geo_diloco.models.initial_adapter import INITIAL_ADAPTER
+from geo_diloco.models.lora import check_adapters
 from geo_diloco.node.machine.memory import available_memory
 from geo_diloco.numerics.fragments import Layout, layout_for_run, layout_from_module
 from geo_diloco.numerics.parameters import plain_name, unwrap
 from geo_diloco.protocol.messages import Commit, Entry
 from geo_diloco.protocol.syncer.inbox import blob_size_max
-from geo_diloco.training.models.base_weights import BASE_PREFIX, base_assets
-from geo_diloco.training.models.bounds import MemoryShortageError, bounded_skeleton
-from geo_diloco.training.models.builder import FIXED_TENSORS, base_layout, build_skeleton, fixed_tensors, run_layout
-from geo_diloco.training.models.initial_adapter import INITIAL_ADAPTER
-from geo_diloco.training.models.lora import check_adapters
 
 ASSET_BYTES_MAX = {"tokenizer/": 128 << 20, "model/": 16 << 20, "": 512 << 20}
 """The limit on the total size of assets, by name prefix. Model weights are limited by memory instead."""

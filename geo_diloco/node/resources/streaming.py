@@ -6,8 +6,8 @@ import math
 from dataclasses import dataclass
 
 from geo_diloco.common.observability import size_text
+from geo_diloco.learner.evaluation.cost import forward_seconds
 from geo_diloco.node.resources.training_memory import ModelMemory, Workload
-from geo_diloco.training.evaluation.cost import forward_seconds
 
 MEMORY_BYTES_PER_S = 8e9
 """From the system's file cache, through a pinned buffer and PCIe 3.0."""

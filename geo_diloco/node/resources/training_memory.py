@@ -10,12 +10,12 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 
 from geo_diloco.manifest import RunManifest
+from geo_diloco.models import loss
+from geo_diloco.models.activations import Activations, PassKind, count_activations
+from geo_diloco.models.base_weights import LARGE_BASE_BYTES, base_assets
+from geo_diloco.models.builder import base_layout
+from geo_diloco.models.frozen import EXPANDED_MAX, QUANTIZED_BYTES, is_quantizable
 from geo_diloco.numerics.fragments import Layout, TensorSpec
-from geo_diloco.training.models import loss
-from geo_diloco.training.models.activations import Activations, PassKind, count_activations
-from geo_diloco.training.models.base_weights import LARGE_BASE_BYTES, base_assets
-from geo_diloco.training.models.builder import base_layout
-from geo_diloco.training.models.frozen import EXPANDED_MAX, QUANTIZED_BYTES, is_quantizable
 
 COUNTED_BYTES_MIN = 4 << 20
 """Activations are measured exactly, which takes a second or two, only if their rough estimate exceeds this."""

@@ -21,12 +21,12 @@ from torch import Tensor, nn
 from torch.nn.modules.module import register_module_parameter_registration_hook
 from torch.overrides import TorchFunctionMode
 
+from geo_diloco.devices.heap import release_free_memory
 from geo_diloco.errors import ModelError
+from geo_diloco.models.builder import LARGE_TENSOR
 from geo_diloco.numerics.fragments import Layout, plain_buffers
 from geo_diloco.runtime.storage.scratch import ScratchFile
 from geo_diloco.system import raise_file_limit
-from geo_diloco.training.lifecycle.heap import release_free_memory
-from geo_diloco.training.models.builder import LARGE_TENSOR
 
 _OPEN_FILES = 8192
 _SERIAL_LOADING = "HF_DEACTIVATE_ASYNC_LOAD"

@@ -16,6 +16,7 @@ from typing import Any
 
 from geo_diloco.common.observability import printable
 from geo_diloco.common.wording import brief_text_of, text_of
+from geo_diloco.devices.heap import release_free_memory
 from geo_diloco.errors import BlobError, DirectoryError, RunDirError
 from geo_diloco.monitoring.problems import damage_problem
 from geo_diloco.monitoring.report import report_lines, report_of
@@ -49,6 +50,7 @@ from geo_diloco.node.services.proof import ProofCache
 from geo_diloco.node.startup.contacts import ContactBook
 from geo_diloco.node.startup.found import FounderInfo, state_digests, write_founder_info
 from geo_diloco.node.startup.join import HEAD_START_S, joined_blobs
+from geo_diloco.planning.rules.tuner import Tuner
 from geo_diloco.protocol.effects import RunFinished
 from geo_diloco.protocol.events import BytesMoved, FoundRun, StopRequested
 from geo_diloco.protocol.messages import Commit, Finished
@@ -59,8 +61,6 @@ from geo_diloco.runtime.net.signing import sign_requests
 from geo_diloco.runtime.transfer.context import TransferContext
 from geo_diloco.runtime.wire.status import RunStatus
 from geo_diloco.system import quote
-from geo_diloco.training.lifecycle.heap import release_free_memory
-from geo_diloco.tuning.tuner import Tuner
 
 AWAY_MS_MAX = 30 * 24 * 3_600_000
 MAINTENANCE_S = 30.0

@@ -19,6 +19,8 @@ from torch import Tensor
 from geo_diloco.common.wording import text_of
 from geo_diloco.config import PeerConfig
 from geo_diloco.errors import DigestMismatch, RunDirError, TapeError
+from geo_diloco.learner.checkpoint.store import LearnerCheckpoint, load_learner, remove_checkpoint_drafts
+from geo_diloco.learner.lifecycle.control import TrainingControl, WorkDone
 from geo_diloco.manifest import FragmentId, PeerId, Seq
 from geo_diloco.node.addresses.settings import limits_text
 from geo_diloco.node.context import NodeContext
@@ -49,8 +51,6 @@ from geo_diloco.runtime.driver import Interpreter
 from geo_diloco.runtime.storage.snapshots import snapshot_loaded_event, snapshots_in
 from geo_diloco.runtime.wire.status import LossRow, RunStatus, schedule_info, with_code, with_reported
 from geo_diloco.tape import from_json, tokens_lost_after
-from geo_diloco.training.checkpoint.store import LearnerCheckpoint, load_learner, remove_checkpoint_drafts
-from geo_diloco.training.lifecycle.control import TrainingControl, WorkDone
 
 REST_REASON = "this learner would not bring the end of the run nearer"
 WELCOME_WAIT_S = 5.0

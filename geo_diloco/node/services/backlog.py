@@ -11,9 +11,9 @@ import math
 from collections.abc import Callable
 
 from geo_diloco.common.observability import EventLog, size_text
+from geo_diloco.learner.lifecycle.control import TrainingControl
 from geo_diloco.node.handlers.follower import FollowerHandler
 from geo_diloco.runtime.driver import Driver
-from geo_diloco.training.lifecycle.control import TrainingControl
 
 PAUSE_REASON = "catching up with the run"
 PAUSE_SWEEPS = 4

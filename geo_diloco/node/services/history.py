@@ -12,13 +12,13 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any, TypeVar
 
 from geo_diloco.common.observability import EventLog
+from geo_diloco.learner.schedule import schedule_factor
 from geo_diloco.monitoring.changes import change_text, current_changes
 from geo_diloco.protocol.chain.ledger import Ledger
 from geo_diloco.protocol.messages import completed_rollback
 from geo_diloco.protocol.status import PeerStatus
 from geo_diloco.runtime.driver import Driver
 from geo_diloco.runtime.wire.status import ChangeInfo, LearnerInfo, RunStatus, SiteCurve, SiteRow, learner_infos
-from geo_diloco.training.learner.schedule import schedule_factor
 
 SAMPLE_S = 2.0
 COPY_EVERY_SAMPLES = 30

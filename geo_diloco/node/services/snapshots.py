@@ -14,6 +14,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import ExitStack, suppress
 
 from geo_diloco.common.observability import EventLog
+from geo_diloco.devices.heap import release_free_memory
 from geo_diloco.errors import BlobError
 from geo_diloco.protocol.chain.ledger import Ledger
 from geo_diloco.protocol.events import SnapshotKept
@@ -22,7 +23,6 @@ from geo_diloco.runtime.driver import Driver, Worker
 from geo_diloco.runtime.storage.snapshots import ChainPosition, SnapshotStore, StoredSnapshot, position_of
 from geo_diloco.runtime.storage.store import BlobStore
 from geo_diloco.runtime.wire.signed import Signed
-from geo_diloco.training.lifecycle.heap import release_free_memory
 
 AGE_S_MAX = 5.0
 """How long a snapshot is reused for requests. Each new one writes all changed fragments to disk."""

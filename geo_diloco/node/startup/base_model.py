@@ -8,18 +8,18 @@ from contextlib import closing
 from pathlib import Path
 
 from geo_diloco import system
-from geo_diloco.common.observability import EventLog, TaskProgress
+from geo_diloco.common.observability import EventLog, TaskProgress, one_line
 from geo_diloco.common.retry import Backoff
+from geo_diloco.data.sources.stores.client import Client
 from geo_diloco.manifest import Asset, RunManifest
+from geo_diloco.models.base_weights import BASE_PREFIX, NEW_WEIGHTS, base_assets, link_or_copy
+from geo_diloco.models.hub import cached_file, pinned_url
 from geo_diloco.node.folder.bases import kept_base
 from geo_diloco.node.folder.finished import folders_of
 from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.runtime.storage.assets import AssetStore, ref_of
 from geo_diloco.runtime.storage.store import DISK_RESERVE_BYTES
 from geo_diloco.runtime.transfer.throttle import Shaper
-from geo_diloco.training.data.sources.stores.client import Client
-from geo_diloco.training.models.base_weights import BASE_PREFIX, NEW_WEIGHTS, base_assets, link_or_copy
-from geo_diloco.training.models.hub import cached_file, one_line, pinned_url
 
 RETRIES = 2
 RETRY_DELAYS_S = (2.0, 4.0)

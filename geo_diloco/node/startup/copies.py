@@ -10,15 +10,15 @@ from pathlib import Path
 
 from geo_diloco.common.confinement import LentFolder, parts_below
 from geo_diloco.common.observability import EventLog, size_text
+from geo_diloco.data.chunks import content_digest
+from geo_diloco.data.index import FileList
+from geo_diloco.data.local import files_digest
 from geo_diloco.errors import ConsentError
 from geo_diloco.manifest import RunManifest
 from geo_diloco.node.corpus_index import read_files, source_names
 from geo_diloco.node.folder.corpus_summary import read_summary
 from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.runtime.storage.disk import atomic_write
-from geo_diloco.training.data.chunks import content_digest
-from geo_diloco.training.data.index import FileList
-from geo_diloco.training.data.local import files_digest
 
 
 def find_copies(manifest: RunManifest, folder: RunDir, lent: LentFolder | None, log: EventLog) -> dict[int, Path]:

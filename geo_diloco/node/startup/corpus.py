@@ -13,8 +13,39 @@ from torch import nn
 
 from geo_diloco.common.confinement import LentFolder
 from geo_diloco.common.observability import EventLog, printable, size_text
+from geo_diloco.data.chat.prompting import ChatHabits, stated_prompting
+from geo_diloco.data.chunks import compress, decompress
+from geo_diloco.data.index import (
+    HELDOUT,
+    Chunk,
+    ChunkReader,
+    CorpusIndex,
+    FileList,
+    IndexBuilder,
+    count_shares,
+    open_reader,
+)
+from geo_diloco.data.local import (
+    check_has_sequence,
+    chunk_function,
+    source_in,
+    source_name,
+    split_pattern,
+)
+from geo_diloco.data.mixture import epoch_size, heldout_sequences, leading
+from geo_diloco.data.origins import pack_counts
+from geo_diloco.data.repeats import REPEATS_MAX, RepeatFinder
+from geo_diloco.data.sources import Location, is_remote
+from geo_diloco.data.sources.context import Released
+from geo_diloco.data.stdlib import STDLIB_BYTES
+from geo_diloco.data.streaming import ChunkSource
+from geo_diloco.data.survey import survey
+from geo_diloco.data.tokenizer import Encoder
 from geo_diloco.errors import DataError, ModelError
 from geo_diloco.manifest import SCRIPT_SHARES, DataSpec, Digest, RunManifest
+from geo_diloco.models.builder import vocabulary_of
+from geo_diloco.models.corpus import list_files, prepare_chat, run_encoder
+from geo_diloco.models.template_tokens import untrained_template_tokens
 from geo_diloco.node.corpus_index import FILES_ASSET, INDEX_ASSET, SPANS_ASSET, asset_name, read_files, read_index
 from geo_diloco.node.folder.corpus_summary import CorpusSummary, has_summary, write_summary
 from geo_diloco.node.folder.prompting import write_prompting
@@ -26,37 +57,6 @@ from geo_diloco.node.startup.served_files import ServedFiles
 from geo_diloco.protocol.messages import BlobRef
 from geo_diloco.runtime.storage.assets import AssetStore
 from geo_diloco.runtime.storage.disk import atomic_write
-from geo_diloco.training.chat.prompting import ChatHabits, stated_prompting
-from geo_diloco.training.chat.template_tokens import untrained_template_tokens
-from geo_diloco.training.data.chunks import compress, decompress
-from geo_diloco.training.data.corpus import list_files, prepare_chat, run_encoder
-from geo_diloco.training.data.index import (
-    HELDOUT,
-    Chunk,
-    ChunkReader,
-    CorpusIndex,
-    FileList,
-    IndexBuilder,
-    count_shares,
-    open_reader,
-)
-from geo_diloco.training.data.local import (
-    check_has_sequence,
-    chunk_function,
-    source_in,
-    source_name,
-    split_pattern,
-)
-from geo_diloco.training.data.mixture import epoch_size, heldout_sequences, leading
-from geo_diloco.training.data.origins import pack_counts
-from geo_diloco.training.data.repeats import REPEATS_MAX, RepeatFinder
-from geo_diloco.training.data.sources import Location, is_remote
-from geo_diloco.training.data.sources.context import Released
-from geo_diloco.training.data.stdlib import STDLIB_BYTES
-from geo_diloco.training.data.streaming import ChunkSource
-from geo_diloco.training.data.survey import survey
-from geo_diloco.training.data.tokenizer import Encoder
-from geo_diloco.training.models.builder import vocabulary_of
 
 REMOTE_SCAN_BYTES_MAX = 256 << 20
 """A larger remote corpus is downloaded at founding only if it is to be served."""

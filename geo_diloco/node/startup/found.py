@@ -28,6 +28,7 @@ from geo_diloco.config import (
     manifest_from_bytes,
 )
 from geo_diloco.errors import BlobError, ConfigError, DigestMismatch, LayoutError, RunDirError
+from geo_diloco.learner.evaluation.cost import is_large
 from geo_diloco.manifest import (
     BUDGET_ASSET,
     USUAL_FLEET_ASSET,
@@ -39,6 +40,9 @@ from geo_diloco.manifest import (
     RunManifest,
     Version,
 )
+from geo_diloco.models.builder import initial_trainable, run_layout
+from geo_diloco.models.pretrained import prepare_model, resolve_manifest
+from geo_diloco.models.streaming import is_held
 from geo_diloco.node.addresses.invites import lan_addresses, reachable_maddrs, shareable
 from geo_diloco.node.addresses.settings import bootstraps_of, relays_of
 from geo_diloco.node.context import NodeContext
@@ -76,10 +80,6 @@ from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.invite import BOOTSTRAPS_MAX, CONTACTS_MAX, Invite
 from geo_diloco.runtime.wire.signed import Signed
 from geo_diloco.runtime.wire.urls import is_bootstrap_url
-from geo_diloco.training.evaluation.cost import is_large
-from geo_diloco.training.models.builder import initial_trainable, run_layout
-from geo_diloco.training.models.pretrained import prepare_model, resolve_manifest
-from geo_diloco.training.models.streaming import is_held
 
 ROTATIONS_AHEAD = 64
 """How many rotations a token may be ahead of the stored access policy, which the chain restores if it was lost."""

@@ -10,6 +10,11 @@ from dataclasses import replace
 from pathlib import Path
 
 from geo_diloco.common.observability import EventLog, TaskProgress
+from geo_diloco.data.chunks import content_digest, decode_chunk
+from geo_diloco.data.index import CorpusIndex, FileList, IndexBuilder
+from geo_diloco.data.local import files_digest
+from geo_diloco.data.repeats import RepeatFinder
+from geo_diloco.data.sources import is_remote
 from geo_diloco.errors import DataError
 from geo_diloco.manifest import DataSpec
 from geo_diloco.node.machine.memory import available_memory
@@ -17,11 +22,6 @@ from geo_diloco.node.startup.scan import ChunkScanner, ScanJob, Scanned, ScanTas
 from geo_diloco.node.startup.scan_journal import ScanJournal
 from geo_diloco.runtime.cgroups import num_processors
 from geo_diloco.runtime.storage.assets import AssetStore
-from geo_diloco.training.data.chunks import content_digest, decode_chunk
-from geo_diloco.training.data.index import CorpusIndex, FileList, IndexBuilder
-from geo_diloco.training.data.local import files_digest
-from geo_diloco.training.data.repeats import RepeatFinder
-from geo_diloco.training.data.sources import is_remote
 from geo_diloco.version import __version__
 
 TEXT_BYTES_PER_WORKER = 32 << 20

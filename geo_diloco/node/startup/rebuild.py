@@ -5,13 +5,13 @@ Only bytes that match the snapshot's digests are stored. Everything else is down
 
 from __future__ import annotations
 
+from geo_diloco.devices.heap import release_free_memory
 from geo_diloco.errors import LayoutError, ModelError
 from geo_diloco.manifest import ModelSpec
+from geo_diloco.models.builder import initial_trainable
 from geo_diloco.node.context import NodeContext
 from geo_diloco.numerics.fragments import bytes_from_vector, fragment_digest, gather
 from geo_diloco.protocol.messages import Snapshot
-from geo_diloco.training.lifecycle.heap import release_free_memory
-from geo_diloco.training.models.builder import initial_trainable
 
 
 def store_initial_fragments(ctx: NodeContext, snapshot: Snapshot) -> int:

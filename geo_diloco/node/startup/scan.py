@@ -16,12 +16,12 @@ from typing import IO, NamedTuple
 
 from pydantic import TypeAdapter
 
+from geo_diloco.data.chunks import compress, content_digest, decode_chunk, plain_frame
+from geo_diloco.data.index import CHUNK_BYTES, Chunk, ChunkReader, CorpusIndex, FileList
+from geo_diloco.data.repeats import RepeatFinder, Repeats
+from geo_diloco.data.sources import Location
 from geo_diloco.runtime.storage.pieces import blob_ref
 from geo_diloco.system.processes import start_detached
-from geo_diloco.training.data.chunks import compress, content_digest, decode_chunk, plain_frame
-from geo_diloco.training.data.index import CHUNK_BYTES, Chunk, ChunkReader, CorpusIndex, FileList
-from geo_diloco.training.data.repeats import RepeatFinder, Repeats
-from geo_diloco.training.data.sources import Location
 
 BATCH_CHUNKS = 16
 

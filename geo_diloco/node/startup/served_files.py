@@ -8,12 +8,12 @@ from contextlib import closing
 from pathlib import Path
 
 from geo_diloco.common.observability import EventLog
+from geo_diloco.data.chunks import compress, plain_frame
+from geo_diloco.data.index import HELDOUT, CorpusIndex, FileList, open_reader
+from geo_diloco.data.sources import Location
 from geo_diloco.errors import BlobError, DataError
 from geo_diloco.manifest import DataSpec
 from geo_diloco.runtime.storage.pieces import blob_ref
-from geo_diloco.training.data.chunks import compress, plain_frame
-from geo_diloco.training.data.index import HELDOUT, CorpusIndex, FileList, open_reader
-from geo_diloco.training.data.sources import Location
 
 RECENT_CHUNKS = 16
 """The chunks that stay in memory, because one download reads its chunk several times."""

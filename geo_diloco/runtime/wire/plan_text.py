@@ -7,13 +7,13 @@ from statistics import median_low
 from typing import Any
 
 from geo_diloco.manifest import RunRules
+from geo_diloco.planning.rules.fitting import QualityRun
+from geo_diloco.planning.rules.kinds import kind_of
+from geo_diloco.planning.rules.quality import FleetSize
+from geo_diloco.planning.rules.sharing import TOLERANCE, own_budget
+from geo_diloco.planning.rules.worth import Worth, used_share, worth_of
 from geo_diloco.protocol.plan import FleetPlan, IntervalLimit, has_adaptive_budget
 from geo_diloco.protocol.status import LearnerStatus, PeerStatus
-from geo_diloco.tuning.fitting import QualityRun
-from geo_diloco.tuning.kinds import kind_of
-from geo_diloco.tuning.quality import FleetSize
-from geo_diloco.tuning.sharing import TOLERANCE, own_budget
-from geo_diloco.tuning.worth import Worth, used_share, worth_of
 
 _LIMITS: dict[IntervalLimit, str] = {
     "manifest": "",

@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 
 from geo_diloco.manifest.codecs import CODECS, DEFAULT_CODEC, typical_bits
+from geo_diloco.planning.rules.schedule import LOAD_MAX, shortest_interval
 from geo_diloco.sim.goodput.fleet import Fleet, FleetOutcome, Machine
-from geo_diloco.tuning.schedule import LOAD_MAX, shortest_interval
 
 
 @dataclass(frozen=True, kw_only=True)

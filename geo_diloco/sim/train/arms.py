@@ -19,8 +19,8 @@ from geo_diloco.config import changed_manifest
 from geo_diloco.config.validation import nearest, shown
 from geo_diloco.errors import ConfigError, ManifestError
 from geo_diloco.manifest import EvalSpec, RunManifest, StopSpec, SyncSpec
-from geo_diloco.training.experiments.digits import digits_missing
-from geo_diloco.training.planning.presets import ModelName, preset_manifest
+from geo_diloco.models.digits import digits_missing
+from geo_diloco.planning.recipes.presets import ModelName, preset_manifest
 
 ArmKind = Literal["decoupled", "diloco", "data-parallel", "elastic-data-parallel"]
 DEFAULT_ARMS = ("decoupled", "diloco", "data-parallel")

@@ -1,6 +1,6 @@
 """Run each arm and seed on the same data order and token budget.
 
-The baselines compute their updates directly (`training/experiments/baselines.py`), without messages. Their virtual time
+The baselines compute their updates directly (`sim/train/baselines.py`), without messages. Their virtual time
 is the cost of waiting for the slowest learner, the slowest link and absent learners (`timetable.py`).
 """
 
@@ -18,7 +18,9 @@ from torch import nn
 
 from geo_diloco.errors import ConfigError
 from geo_diloco.manifest import RunManifest
+from geo_diloco.models.builder import build_model
 from geo_diloco.sim.train.arms import Arm
+from geo_diloco.sim.train.baselines import BaselineResult, Watch, elastic_data_parallel, synchronous_diloco
 from geo_diloco.sim.train.budget import Budget
 from geo_diloco.sim.train.fleet import TrainingFleet
 from geo_diloco.sim.train.result_store import ResultStore, key_of
@@ -27,8 +29,6 @@ from geo_diloco.sim.train.run import CurvePoint, LossCurve, Simulation
 from geo_diloco.sim.train.speedup import speedup
 from geo_diloco.sim.train.timetable import FLOAT32_BYTES, Timetable, Turn
 from geo_diloco.tape.figures import TokenFigures, chain_figures, token_figures
-from geo_diloco.training.experiments.baselines import BaselineResult, Watch, elastic_data_parallel, synchronous_diloco
-from geo_diloco.training.models.builder import build_model
 
 NUM_POINTS = 20
 """Points on a loss curve, not counting the final one."""

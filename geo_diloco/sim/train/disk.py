@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+from geo_diloco.learner.checkpoint.store import LearnerCheckpoint
+from geo_diloco.learner.reports import Report
 from geo_diloco.protocol.effects import PersistAccounts
 from geo_diloco.protocol.messages import BlobRef
-from geo_diloco.training.checkpoint.store import LearnerCheckpoint
-from geo_diloco.training.learner.reports import Report
 
 
 @dataclass(frozen=True)

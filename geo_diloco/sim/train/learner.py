@@ -14,6 +14,9 @@ import torch
 from torch import Tensor, nn
 
 from geo_diloco.common.wording import text_of
+from geo_diloco.learner.checkpoint.store import LearnerCheckpoint
+from geo_diloco.learner.port import AdoptOrder, DiscardOrder, ResetOrder, RunSchedule, SampleOrder
+from geo_diloco.learner.reports import Report
 from geo_diloco.manifest import CodecSpec, FragmentId, PeerId
 from geo_diloco.numerics.codecs.fragment import decode_fragment, encode_fragment
 from geo_diloco.numerics.fragments import bytes_from_vector
@@ -74,9 +77,6 @@ from geo_diloco.sim.train.world import (
     TrainingProcess,
     TrainingWorld,
 )
-from geo_diloco.training.checkpoint.store import LearnerCheckpoint
-from geo_diloco.training.learner.port import AdoptOrder, DiscardOrder, ResetOrder, RunSchedule, SampleOrder
-from geo_diloco.training.learner.reports import Report
 
 SNAPSHOT_RETRY_MS = 10
 """Pause between two attempts to copy a fragment while the syncer is sealing an entry."""

@@ -18,7 +18,10 @@ from torch import Tensor, nn
 from geo_diloco.common.wording import text_of
 from geo_diloco.config import Fault
 from geo_diloco.errors import ConfigError
+from geo_diloco.learner.evaluation.heldout import Evaluator, heldout_accuracy
 from geo_diloco.manifest import USUAL_FLEET_ASSET, Asset, ElectionSpec, FragmentId, RunManifest
+from geo_diloco.models.buffers import with_buffers
+from geo_diloco.models.builder import build_model
 from geo_diloco.numerics.fragments import gather, layout_for_run, scatter_, split_threshold
 from geo_diloco.protocol.effects import Audit
 from geo_diloco.runtime.outer_state import OuterState, audit_losses
@@ -31,9 +34,6 @@ from geo_diloco.sim.train.learner import SimLearnerParts, SimLearnerProcess
 from geo_diloco.sim.train.syncer import SyncerProcess
 from geo_diloco.sim.train.world import CUT_NOTICED_MS, TrainingWorld, peer_id_for
 from geo_diloco.tape import TokenSummary, summarize_boots
-from geo_diloco.training.evaluation.heldout import Evaluator, heldout_accuracy
-from geo_diloco.training.models.buffers import with_buffers
-from geo_diloco.training.models.builder import build_model
 
 DRAIN_MS = 10_000
 """Time after the budget is spent in which the last contributions can be merged."""

@@ -13,10 +13,10 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from geo_diloco.manifest import OuterSpec, StopSpec, SyncSpec
+from geo_diloco.planning.recipes.presets import demo_manifest
 from geo_diloco.sim.train.arms import Arm
 from geo_diloco.sim.train.fleet import TrainingFleet, TrainingMachine
 from geo_diloco.sim.train.results import ArmResult
-from geo_diloco.training.planning.presets import demo_manifest
 
 TOKENS_FACTOR_MAX = 4
 """One machine trains on at most this many times the run's tokens."""

@@ -14,16 +14,16 @@ from dataclasses import dataclass, replace
 import torch
 from torch import Tensor, nn
 
+from geo_diloco.data.tokens import Batches, batches_for
+from geo_diloco.learner.checkpoint.store import LearnerCheckpoint
+from geo_diloco.learner.loop.builtin import inner_step, make_optimizer, training_loss
+from geo_diloco.learner.port import Accept, FinishOrder, Order, RunSchedule
+from geo_diloco.learner.reports import Report, Reporter
+from geo_diloco.learner.step import Learner, LearnerSetup
 from geo_diloco.protocol.effects import StartTraining
 from geo_diloco.sim.train.behaviour import NORMAL, Behaviour
 from geo_diloco.sim.train.fleet import TrainingMachine
 from geo_diloco.sim.train.world import HOP_MS, TrainingWorld
-from geo_diloco.training.checkpoint.store import LearnerCheckpoint
-from geo_diloco.training.data.tokens import Batches, batches_for
-from geo_diloco.training.learner.port import Accept, FinishOrder, Order, RunSchedule
-from geo_diloco.training.learner.reports import Report, Reporter
-from geo_diloco.training.learner.step import Learner, LearnerSetup
-from geo_diloco.training.loop.builtin import inner_step, make_optimizer, training_loss
 
 JITTER = 0.05
 """Maximum relative deviation of an inner step from its machine's `step_ms`."""

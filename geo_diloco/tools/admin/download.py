@@ -14,6 +14,11 @@ from geo_diloco.common.observability import EventLog, compared_sizes
 from geo_diloco.config import manifest_from_bytes
 from geo_diloco.errors import DirectoryError, RemoteProtocolError, ResourceError, TransferError
 from geo_diloco.manifest import Asset, Digest, RunManifest
+from geo_diloco.models.base_files import ORIGINALS
+from geo_diloco.models.base_weights import base_assets
+from geo_diloco.models.heads import is_always_merged
+from geo_diloco.models.initial_adapter import INITIAL_ADAPTER
+from geo_diloco.models.script_settings import needs_full_model
 from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.node.machine.memory import available_memory, is_on_ram_disk
 from geo_diloco.node.resources.preflight import can_map, check_assets, check_update, checked_layout
@@ -35,11 +40,6 @@ from geo_diloco.runtime.wire.status import RunStatus
 from geo_diloco.runtime.wire.urls import address_from_url, url_from_address
 from geo_diloco.tools.admin.locate import LocatedPeer, PeerFinder
 from geo_diloco.tools.admin.weights import Chain, StoredWeights, check_layout, from_snapshot
-from geo_diloco.training.models.base_files import ORIGINALS
-from geo_diloco.training.models.base_weights import base_assets
-from geo_diloco.training.models.heads import is_always_merged
-from geo_diloco.training.models.initial_adapter import INITIAL_ADAPTER
-from geo_diloco.training.models.script_settings import needs_full_model
 
 SEARCH_S = 45.0
 """How long to search for the syncer. This allows for a failover with the default lease."""

@@ -8,11 +8,11 @@ from difflib import get_close_matches
 from pathlib import Path
 
 from geo_diloco.config.validation import named
+from geo_diloco.data.origins import ChunkOrigins
 from geo_diloco.errors import ConfigError
 from geo_diloco.manifest import RunManifest
 from geo_diloco.node.corpus_index import all_origins
 from geo_diloco.node.folder.rundir import RunDir
-from geo_diloco.training.data.origins import ChunkOrigins
 
 
 class RunFiles:

@@ -20,6 +20,7 @@ from geo_diloco import system
 from geo_diloco.common.description import Description
 from geo_diloco.common.observability import EventLog, compared_sizes, stderr_log
 from geo_diloco.config import checked_contacts
+from geo_diloco.data.tokenizer_files import open_tokenizer
 from geo_diloco.errors import (
     BlobError,
     ConfigError,
@@ -30,6 +31,13 @@ from geo_diloco.errors import (
     RunDirError,
 )
 from geo_diloco.manifest import RunManifest
+from geo_diloco.models.buffers import unsynchronised_statistics
+from geo_diloco.models.builder import build_model, initial_trainable, run_layout, shared_skeleton
+from geo_diloco.models.card import add_report, model_card
+from geo_diloco.models.export import DTYPES, staged_folder, write_model
+from geo_diloco.models.lora import scale_adapters_
+from geo_diloco.models.merging import plan_merge
+from geo_diloco.models.script_settings import needs_full_model
 from geo_diloco.monitoring.outlook import sequences_amended_at, setback_lines
 from geo_diloco.monitoring.problems import REMEDIES, unchanged_problem
 from geo_diloco.monitoring.report import report_of
@@ -55,14 +63,6 @@ from geo_diloco.tools.admin.download import download, model_assets
 from geo_diloco.tools.admin.status import is_under_way
 from geo_diloco.tools.admin.stopped import folder_archive, stopped_status
 from geo_diloco.tools.admin.weights import StoredWeights, from_archive, stored_weights
-from geo_diloco.training.models.buffers import unsynchronised_statistics
-from geo_diloco.training.models.builder import build_model, initial_trainable, run_layout, shared_skeleton
-from geo_diloco.training.models.card import add_report, model_card
-from geo_diloco.training.models.export import DTYPES, staged_folder, write_model
-from geo_diloco.training.models.lora import scale_adapters_
-from geo_diloco.training.models.merging import plan_merge
-from geo_diloco.training.models.script_settings import needs_full_model
-from geo_diloco.training.models.tokenizer_files import open_tokenizer
 
 READ_ATTEMPTS = 3
 """How often to try reading the weights, because a running peer may delete them during a read."""

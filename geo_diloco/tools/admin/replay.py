@@ -16,6 +16,7 @@ from torch import Tensor
 
 from geo_diloco.errors import BlobError, DigestMismatch, FrameError, ModelError, RunDirError, TapeError
 from geo_diloco.manifest import Digest, FragmentId, RunManifest, Seq, Term, Version
+from geo_diloco.models.builder import initial_trainable, run_layout
 from geo_diloco.node.folder.rundir import RunDir, joined_snapshot, read_manifest
 from geo_diloco.node.handlers.resync import apply_effect_for
 from geo_diloco.numerics.fragments import Layout, fragment_digest, gather
@@ -28,7 +29,6 @@ from geo_diloco.runtime.storage.snapshots import load_snapshot, snapshots_in
 from geo_diloco.runtime.storage.store import BlobStore, blob_ref
 from geo_diloco.tape import ReplayResult, TapeBoot, TapeEvent
 from geo_diloco.tape import replay as replay_tape
-from geo_diloco.training.models.builder import initial_trainable, run_layout
 
 
 def describe_commit(commit: Commit) -> str:

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from torch import Tensor, nn
 
 from geo_diloco.errors import BlobError, DigestMismatch, LayoutError, RunDirError, TapeError
+from geo_diloco.learner.checkpoint.store import load_learner
 from geo_diloco.manifest import Digest
 from geo_diloco.node.folder.rundir import RunDir, joined_snapshot, read_manifest
 from geo_diloco.numerics.codecs.fragment import decode_fragment
@@ -31,7 +32,6 @@ from geo_diloco.runtime.storage.snapshots import snapshots_in
 from geo_diloco.runtime.storage.store import BlobStore
 from geo_diloco.tape import from_json
 from geo_diloco.tools.admin.stopped import folder_archive
-from geo_diloco.training.checkpoint.store import load_learner
 
 Chain = Sequence[tuple[Digest, Entry]]
 ReadFragment = Callable[[int], Tensor]

@@ -19,12 +19,12 @@ from geo_diloco.common.scoring import (
     word_overlap,
     words,
 )
+from geo_diloco.devices.accelerators import free_memory, uses_main_memory
 from geo_diloco.errors import DataError
+from geo_diloco.models.batches import BatchGenerator, Completion
+from geo_diloco.models.conversation import ChatModel
 from geo_diloco.node.machine.memory import available_memory
 from geo_diloco.tools.answers.questions import Question
-from geo_diloco.training.devices import free_memory, uses_main_memory
-from geo_diloco.training.models.batches import BatchGenerator, Completion
-from geo_diloco.training.models.conversation import ChatModel
 
 WINDOW_ROWS = 2048
 """The questions that are held at a time, and sorted by length."""

@@ -14,9 +14,20 @@ from typing import Any
 
 import torch
 
+from geo_diloco.common.model_names import is_hub_name
 from geo_diloco.common.observability import EventLog
+from geo_diloco.data.chat.prompting import Prompting
+from geo_diloco.data.tokenizer_files import has_tokenizer, open_tokenizer
+from geo_diloco.devices.accelerators import select_device
 from geo_diloco.errors import ConfigError, ModelError, RunDirError
+from geo_diloco.learner.loop.builtin import mixed_precision
 from geo_diloco.manifest import ModelSpec, RunManifest
+from geo_diloco.models.base_files import write_tokenizer_files
+from geo_diloco.models.base_weights import is_large_base, stored_precision
+from geo_diloco.models.builder import build_model
+from geo_diloco.models.conversation import ChatModel, fit_embeddings, load_placed, with_adapter
+from geo_diloco.models.frozen import Placement
+from geo_diloco.models.hub import find_file, with_config
 from geo_diloco.node.folder.prompting import read_prompting
 from geo_diloco.node.folder.rundir import RunDir, read_manifest
 from geo_diloco.node.machine.hardware import likely_device
@@ -25,16 +36,6 @@ from geo_diloco.node.startup.consent import is_trusted
 from geo_diloco.tools.admin.export import ExportChoices, weights_of, write_export
 from geo_diloco.tools.admin.runs import find_run
 from geo_diloco.tools.admin.weights import StoredWeights
-from geo_diloco.training.chat.prompting import Prompting
-from geo_diloco.training.devices import select_device
-from geo_diloco.training.loop.builtin import mixed_precision
-from geo_diloco.training.models.base_files import write_tokenizer_files
-from geo_diloco.training.models.base_weights import is_large_base, stored_precision
-from geo_diloco.training.models.builder import build_model
-from geo_diloco.training.models.conversation import ChatModel, fit_embeddings, load_placed, with_adapter
-from geo_diloco.training.models.frozen import Placement
-from geo_diloco.training.models.hub import find_file, is_hub_name, with_config
-from geo_diloco.training.models.tokenizer_files import has_tokenizer, open_tokenizer
 
 ADAPTER_CONFIG = "adapter_config.json"
 

@@ -11,15 +11,15 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from geo_diloco.config.manifests import row_conflicts
+from geo_diloco.data.chat.prompting import Prompting
+from geo_diloco.data.sources import Conversation, Corpus, DataFile, Location, Reader, discover
+from geo_diloco.data.sources.advice import DataAdvice
+from geo_diloco.data.sources.fields import NoTextError
+from geo_diloco.data.sources.rows.scopes import ALL_VALUES
 from geo_diloco.errors import ConfigError, DataError
 from geo_diloco.manifest import LOG_TEMPLATE, ChatSpec, DataSpec, RowSpec
-from geo_diloco.tools.planning.data_keys import data_keys, source_path
-from geo_diloco.tools.planning.request import COLUMN_OPTIONS, RunRequest, option_flag
-from geo_diloco.training.chat.prompting import Prompting
-from geo_diloco.training.data.sources import Conversation, Corpus, DataFile, Location, Reader, discover
-from geo_diloco.training.data.sources.advice import DataAdvice
-from geo_diloco.training.data.sources.fields import NoTextError
-from geo_diloco.training.data.sources.rows.scopes import ALL_VALUES
+from geo_diloco.planning.data_keys import data_keys, source_path
+from geo_diloco.planning.request import COLUMN_OPTIONS, RunRequest, option_flag
 
 Message = dict[str, Any]
 _NAME_THEM = "name the fields, as in --prompt '{question}' --answer '{label}'; without answers, --prompt is enough"

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
+from geo_diloco.data.sources import Location, discover
+from geo_diloco.learner.evaluation.text import TextFiles
 from geo_diloco.manifest import ChatSpec, DataSpec, RowSpec
-from geo_diloco.tools.planning.data_keys import source_path, with_line_breaks
-from geo_diloco.tools.planning.request import RunRequest
-from geo_diloco.training.data.sources import Location, discover
-from geo_diloco.training.evaluation.text import TextFiles
+from geo_diloco.planning.data_keys import source_path, with_line_breaks
+from geo_diloco.planning.request import RunRequest
 
 
 def find_text(source: str, flags: RunRequest) -> TextFiles | None:

@@ -9,6 +9,7 @@ import torch
 
 from geo_diloco.common.observability import EventLog, compared_sizes
 from geo_diloco.config import PeerConfig, manifest_from_bytes
+from geo_diloco.devices.accelerators import uses_main_memory
 from geo_diloco.errors import ConfigError, GeoDilocoError, ManifestError, ResourceError
 from geo_diloco.manifest import RunManifest
 from geo_diloco.node.api.sidecar import STANDBY_PERCENT, learner_settings, split_limits
@@ -30,7 +31,6 @@ from geo_diloco.node.resources.fitting import fit_learner
 from geo_diloco.node.resources.preflight import check_assets, checked_layout
 from geo_diloco.numerics.fragments import Layout
 from geo_diloco.tools.doctor.report import CheckResult, finding, finding_from, passed, skipped
-from geo_diloco.training.devices import uses_main_memory
 
 
 def check_capacity(config: PeerConfig, manifest_text: str, folder: Path, *, trains: bool) -> Iterator[CheckResult]:

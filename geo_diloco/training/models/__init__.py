@@ -1,1 +1,5 @@
-"""Build, load and export models, with their LoRA adapters, fast kernels and loss."""
+"""Released examples import from this path."""
+
+from geo_diloco.models.builder import build_model
+
+__all__ = ["build_model"]

@@ -12,9 +12,9 @@ import pytest
 import torch
 
 from geo_diloco.errors import ModelError
+from geo_diloco.learner.checkpoint.store import load_learner, save_learner
+from geo_diloco.learner.training_state import TrainingState
 from geo_diloco.numerics.fragments import layout_from_module
-from geo_diloco.training.checkpoint.store import load_learner, save_learner
-from geo_diloco.training.state.local import TrainingState
 from tests.support.training.checkpointed_script import Box, Model, Trainer
 
 

@@ -8,13 +8,13 @@ import pytest
 import torch
 
 import geo_diloco
+from geo_diloco.devices.memory import is_dtensor
+from geo_diloco.learner.checkpoint.store import load_learner
 from geo_diloco.manifest import DataSpec, ModelSpec, RunManifest, SyncSpec
 from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.runtime.storage.chain import read_entries
 from geo_diloco.tape.balance import summarize_tokens
 from geo_diloco.tools.admin.weights import stored_weights
-from geo_diloco.training.checkpoint.contents import is_dtensor
-from geo_diloco.training.checkpoint.store import load_learner
 from tests.support.tiny_language import TinyLanguage
 from tests.support.torchrun import run_ranks
 from tests.support.training.checkpointed_script import Box
@@ -39,7 +39,7 @@ def train(invite: str, root: str | Path, steps_before: str | int) -> geo_diloco.
     with geo_diloco.join(invite, run_dir=Path(root, "learner"), pace_ms=30, device="cpu") as peer:
         model = peer.build_model()
         if peer.world_size > 1:
-            from geo_diloco.training.distributed.parallel import shard_model
+            from geo_diloco.learner.distributed.parallel import shard_model
 
             shard_model(model, torch.device("cpu"))
         learner = peer.learner(model, torch.optim.AdamW(model.parameters()))

@@ -12,7 +12,7 @@ import torch.distributed as dist
 from safetensors.torch import load_file, save_file
 
 from geo_diloco.errors import RunDirError
-from geo_diloco.training.checkpoint.store import load_learner
+from geo_diloco.learner.checkpoint.store import load_learner
 from tests.support.stored_runs import FIXTURES
 from tests.support.torchrun import run_ranks
 from tests.support.training.checkpointed_script import Trainer

@@ -14,8 +14,8 @@ from geo_diloco.node.api.standby import Standby
 from geo_diloco.node.folder.rundir import RunDir, read_manifest
 from geo_diloco.node.startup.assets import Downloader
 from geo_diloco.node.startup.corpus import served_blobs
+from geo_diloco.planning.recipes.presets import demo_model_config
 from geo_diloco.runtime.wire.invite import Invite
-from geo_diloco.training.planning.presets import demo_model_config
 from tests.support.waiting import LIMIT_S, wait_until
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.usefixtures("direct_peers")]

@@ -19,11 +19,11 @@ from benchmarks.support.namespaces import Namespaces
 from geo_diloco.common.relay_address import RelayAddress
 from geo_diloco.demo.files import toml_from_manifest
 from geo_diloco.manifest import StopSpec
+from geo_diloco.planning.recipes.presets import demo_manifest
 from geo_diloco.protocol.messages import Commit, Entry, RosterChange
 from geo_diloco.runtime.storage.chain import read_entries
 from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.status import RunStatus
-from geo_diloco.training.planning.presets import demo_manifest
 from tests.support.hosting import KIT
 from tests.support.net.systemctl import SERVICE_UID
 from tests.support.net.virtual_host import VirtualHost, require_virtual_hosts

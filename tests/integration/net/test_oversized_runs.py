@@ -9,11 +9,11 @@ import pytest
 import geo_diloco
 from geo_diloco.config import PeerConfig
 from geo_diloco.errors import ResourceError
+from geo_diloco.models import bounds
 from geo_diloco.node import export
 from geo_diloco.node.api.standby import Standby
 from geo_diloco.node.resources import preflight
 from geo_diloco.runtime.wire.invite import Invite
-from geo_diloco.training.models import bounds
 from tests.fixtures.generate import MANIFEST
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(300)]

@@ -16,13 +16,13 @@ from typing import Any
 import pytest
 
 from benchmarks.support.namespaces import Namespaces
+from geo_diloco.data.sources.stores import client, retries
 from geo_diloco.errors import ConsentError, TransferError
 from geo_diloco.runtime.net.client import make_session, read_small
 from geo_diloco.runtime.net.control import check_peer_at
 from geo_diloco.runtime.server.app import HttpServer
 from geo_diloco.runtime.storage.store import BlobStore
 from geo_diloco.runtime.wire.identity import Identity
-from geo_diloco.training.data.sources.stores import client, retries
 from tests.support.corpus_servers import FileServer, file_server
 from tests.support.net.tinyproxy import PORT, require_network_tools, tinyproxy
 from tests.support.runtime.samples import RememberingPort

@@ -12,8 +12,8 @@ from geo_diloco.demo.files import toml_from_manifest
 from geo_diloco.manifest import DataSpec, ElectionSpec, EvalSpec, ModelSpec, StopSpec, SyncSpec
 from geo_diloco.node import amend, folder_status
 from geo_diloco.node.control.channel import send_request
+from geo_diloco.planning.recipes.presets import demo_manifest
 from geo_diloco.runtime.storage.chain import read_log, winning_chain
-from geo_diloco.training.planning.presets import demo_manifest
 from tests.support.forks import REPOSITORY
 from tests.support.peers import Peers
 from tests.support.ports import free_port

@@ -1,7 +1,7 @@
 """Only rank 0 watches the buffers, so watching must leave the model as it is on the other ranks."""
 
+from geo_diloco.learner.state.buffers import FixedBufferWatch
 from geo_diloco.numerics.fragments import layout_from_module
-from geo_diloco.training.state.buffers import FixedBufferWatch
 from tests.support.normalized_language import CHANGING, NormalizedLanguage
 
 

@@ -4,10 +4,10 @@ import pytest
 import torch
 from torch.distributed.fsdp import fully_shard
 
+from geo_diloco.learner.distributed.calls import RankCalls
+from geo_diloco.learner.distributed.group import RankGroup
+from geo_diloco.learner.distributed.state import DistributedState
 from geo_diloco.numerics.fragments import layout_from_module
-from geo_diloco.training.distributed.calls import RankCalls
-from geo_diloco.training.distributed.group import RankGroup
-from geo_diloco.training.distributed.state import DistributedState
 from tests.support.normalized_language import CHANGING, NormalizedLanguage
 from tests.support.torchrun import run_ranks
 

@@ -8,8 +8,8 @@ import torch.distributed as dist
 from torch import nn
 from torch.distributed.tensor.debug import CommDebugMode
 
-from geo_diloco.training.distributed.parallel import ParallelPasses, shard_model
-from geo_diloco.training.loop.builtin import optimizer_step, training_loss
+from geo_diloco.learner.distributed.parallel import ParallelPasses, shard_model
+from geo_diloco.learner.loop.builtin import optimizer_step, training_loss
 from tests.support.model_folders import tiny_model
 from tests.support.torchrun import run_ranks
 

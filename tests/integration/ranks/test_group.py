@@ -12,9 +12,9 @@ import pytest
 import torch.distributed as dist
 
 from geo_diloco.errors import InterconnectError, RankError
-from geo_diloco.training.distributed import watchdog
-from geo_diloco.training.distributed.calls import RankCalls
-from geo_diloco.training.distributed.group import SLOT_BYTES, NodeQueues, RankGroup
+from geo_diloco.learner.distributed import watchdog
+from geo_diloco.learner.distributed.calls import RankCalls
+from geo_diloco.learner.distributed.group import SLOT_BYTES, NodeQueues, RankGroup
 from tests.support.forks import PYTHON
 from tests.support.ports import free_port
 from tests.support.torchrun import Torchrun, run_ranks
@@ -47,7 +47,7 @@ def test_messages_of_any_size_arrive_and_deferred_orders_keep_their_place() -> N
 
 
 def test_a_node_gives_up_on_a_store_that_has_gone(monkeypatch) -> None:
-    monkeypatch.setattr("geo_diloco.training.distributed.group.CONNECT_TIMEOUT", timedelta(seconds=1))
+    monkeypatch.setattr("geo_diloco.learner.distributed.group.CONNECT_TIMEOUT", timedelta(seconds=1))
     with pytest.raises(RankError, match="after 1000ms"):
         NodeQueues("127.0.0.1", free_port())
 

@@ -16,12 +16,12 @@ from torch.distributed.tensor import Replicate, Shard, distribute_tensor
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
+from geo_diloco.learner.distributed.group import RankGroup
+from geo_diloco.learner.distributed.parallel import ParallelPasses, shard_model
+from geo_diloco.learner.loop.builtin import compile_layers, make_optimizer, optimizer_step, training_loss
+from geo_diloco.learner.state import muon
 from geo_diloco.manifest import InnerSpec
-from geo_diloco.training.distributed.group import RankGroup
-from geo_diloco.training.distributed.parallel import ParallelPasses, shard_model
-from geo_diloco.training.loop.builtin import compile_layers, make_optimizer, optimizer_step, training_loss
-from geo_diloco.training.models.kernels import fast_kernels
-from geo_diloco.training.state import muon
+from geo_diloco.models.kernels import fast_kernels
 from tests.support.model_folders import tiny_model
 from tests.support.torchrun import run_ranks
 

@@ -18,6 +18,8 @@ from torch import Tensor
 
 import geo_diloco
 from geo_diloco.errors import RankError, ResourceError
+from geo_diloco.learner.distributed.group import RankGroup
+from geo_diloco.learner.loop.builtin import inner_step, make_optimizer, train
 from geo_diloco.manifest import (
     CodecSpec,
     DataSpec,
@@ -30,8 +32,6 @@ from geo_diloco.manifest import (
     SyncSpec,
 )
 from geo_diloco.node import export
-from geo_diloco.training.distributed.group import RankGroup
-from geo_diloco.training.loop.builtin import inner_step, make_optimizer, train
 from tests.support.model_folders import tiny_model
 from tests.support.ranks.models import wrap
 from tests.support.torchrun import run_ranks

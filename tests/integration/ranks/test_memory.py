@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 import torch
 
+from geo_diloco.learner.distributed.group import RankGroup
+from geo_diloco.learner.distributed.parallel import shard_model
 from geo_diloco.manifest import ModelSpec
-from geo_diloco.training.distributed.group import RankGroup
-from geo_diloco.training.distributed.parallel import shard_model
-from geo_diloco.training.models.builder import build_model
+from geo_diloco.models.builder import build_model
 from tests.support.model_folders import LLAMA
 from tests.support.torchrun import run_ranks
 

@@ -16,18 +16,18 @@ import torch
 import torch.distributed as dist
 from safetensors.torch import load_file
 
+from geo_diloco.devices.memory import local_part
 from geo_diloco.errors import RunDirError
+from geo_diloco.learner import training_state as local
+from geo_diloco.learner.checkpoint import shard_storage
+from geo_diloco.learner.checkpoint.store import begin_save, load_learner
+from geo_diloco.learner.distributed import files
+from geo_diloco.learner.distributed.calls import RankCalls
+from geo_diloco.learner.distributed.files import RankFiles
+from geo_diloco.learner.distributed.group import RankGroup
+from geo_diloco.learner.distributed.state import DistributedState
+from geo_diloco.learner.training_state import TrainingState
 from geo_diloco.numerics.fragments import layout_from_module
-from geo_diloco.training.checkpoint import shard_storage
-from geo_diloco.training.checkpoint.store import begin_save, load_learner
-from geo_diloco.training.distributed import files
-from geo_diloco.training.distributed.calls import RankCalls
-from geo_diloco.training.distributed.files import RankFiles
-from geo_diloco.training.distributed.group import RankGroup
-from geo_diloco.training.distributed.state import DistributedState
-from geo_diloco.training.lifecycle.memory import local_part
-from geo_diloco.training.state import local
-from geo_diloco.training.state.local import TrainingState
 from tests.support.ranks.models import awkward, wrap
 from tests.support.torchrun import run_ranks
 from tests.support.waiting import LIMIT_S

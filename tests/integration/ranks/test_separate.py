@@ -10,11 +10,11 @@ from torch.nn.parallel import DistributedDataParallel
 
 import geo_diloco
 from geo_diloco.errors import ConfigError, UserError
+from geo_diloco.learner.distributed import agreement
 from geo_diloco.manifest import ModelSpec, RunManifest, SyncSpec
 from geo_diloco.node import Founder
 from geo_diloco.node.api import launch, separate
 from geo_diloco.runtime.wire.invite import Invite
-from geo_diloco.training.distributed import agreement
 from tests.support.ranks.scripts import gathered, start, step, weights
 from tests.support.torchrun import run_ranks
 

@@ -11,9 +11,9 @@ import pytest
 import torch
 
 import geo_diloco
+from geo_diloco.learner.distributed import stalls
+from geo_diloco.learner.loop.builtin import train
 from geo_diloco.node import Founder
-from geo_diloco.training.distributed import stalls
-from geo_diloco.training.loop.builtin import train
 from tests.support.forks import PYTHON
 from tests.support.torchrun import Torchrun
 

@@ -14,11 +14,11 @@ import torch.distributed as dist
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 
+from geo_diloco.learner.distributed.group import RankGroup
+from geo_diloco.learner.distributed.weights import DistributedWeights
+from geo_diloco.learner.state.masters import MasterWeights
+from geo_diloco.learner.state.weights import local_weights
 from geo_diloco.numerics.fragments import layout_from_module
-from geo_diloco.training.distributed.group import RankGroup
-from geo_diloco.training.distributed.weights import DistributedWeights
-from geo_diloco.training.state.masters import MasterWeights
-from geo_diloco.training.state.weights import local_weights
 from tests.support.ranks.models import awkward, wrap
 from tests.support.torchrun import run_ranks
 

@@ -143,7 +143,7 @@ def test_rollback_after_compaction_restart_and_handover(tmp_path: Path, monkeypa
 
 @pytest.mark.usefixtures("direct_peers")
 def test_a_loss_that_is_not_finite_is_reported_and_not_kept(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("geo_diloco.training.evaluation.heldout.heldout_loss", lambda *_: float("nan"))
+    monkeypatch.setattr("geo_diloco.learner.evaluation.heldout.heldout_loss", lambda *_: float("nan"))
     with found(tmp_path) as founder:
         wait_until(lambda: founder.status().get("loss_warning"), "the warning")
         assert "the held-out loss is not finite" in status_text(founder.status())

@@ -21,7 +21,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.timeout(900), pytest.mark.slo
 
 BAD_JOIN = """
 import runpy, sys, torch
-from geo_diloco.training.learner.step import Learner
+from geo_diloco.learner.step import Learner
 backward, step = torch.Tensor.backward, Learner.step
 torch.Tensor.backward = lambda loss: backward(-loss)
 Learner.step = lambda learner, tokens, loss=None: step(learner, 8 * tokens, loss)

@@ -13,15 +13,15 @@ import pytest
 import torch
 
 import geo_diloco
+from geo_diloco.learner import executor
+from geo_diloco.learner.checkpoint import store as checkpoint
+from geo_diloco.learner.port import CatchUpOrder, Order
 from geo_diloco.node import replay
 from geo_diloco.node.api import session, signals
 from geo_diloco.node.handlers.mailbox import Mailbox
 from geo_diloco.node.roles import outbound
 from geo_diloco.runtime.storage.chain import read_entries
 from geo_diloco.tape import summarize_tokens
-from geo_diloco.training.checkpoint import store as checkpoint
-from geo_diloco.training.learner import executor
-from geo_diloco.training.learner.port import CatchUpOrder, Order
 from tests.support.node.busy_learner import invite as invite
 from tests.support.node.busy_learner import make_learner, train_until
 from tests.support.without_dht import without_dht as without_dht

@@ -10,10 +10,10 @@ import torch
 from transformers import AutoModelForCausalLM
 
 import geo_diloco
+from geo_diloco.data.chat.batch import MaskedBatch
 from geo_diloco.errors import UserError
+from geo_diloco.learner.loop.builtin import make_optimizer, training_loss
 from geo_diloco.manifest import DataSpec, EvalSpec, ModelSpec, RunManifest, SourceSpec, StopSpec, SyncSpec
-from geo_diloco.training.chat.batch import MaskedBatch
-from geo_diloco.training.loop.builtin import make_optimizer, training_loss
 from tests.support.chats import (
     WORDS,
     numbered_chats,
@@ -91,8 +91,8 @@ def test_the_sft_trainer_example_lowers_the_heldout_loss(repository, tmp_path):
 
 
 def on_two_ranks(invite):
-    from geo_diloco.training.distributed.parallel import ParallelPasses, shard_model
-    from geo_diloco.training.models import loss
+    from geo_diloco.learner.distributed.parallel import ParallelPasses, shard_model
+    from geo_diloco.models import loss
 
     with geo_diloco.join(invite, parallel="ddp") as peer:
         model = peer.build_model()

@@ -12,11 +12,11 @@ from typer.testing import CliRunner
 
 import geo_diloco
 from geo_diloco.cli.app import app
+from geo_diloco.data.tokens import heldout_batches
+from geo_diloco.learner.checkpoint.store import load_learner
+from geo_diloco.learner.evaluation.heldout import heldout_loss
 from geo_diloco.manifest import DataSpec, EvalSpec, InnerSpec, LoraSpec, ModelSpec, RunManifest, StopSpec, SyncSpec
 from geo_diloco.node import amend
-from geo_diloco.training.checkpoint.store import load_learner
-from geo_diloco.training.data.tokens import heldout_batches
-from geo_diloco.training.evaluation.heldout import heldout_loss
 from tests.support.chats import numbered_chats, published_template, save_chat_model, write_chats
 from tests.support.commands import CLI
 from tests.support.forks import FORK_CHILDREN, PYTHON
@@ -128,7 +128,7 @@ def test_a_card_too_small_for_four_bits_streams_the_base_through_a_pause(tmp_pat
 @pytest.mark.paced
 def test_two_gpus_take_two_batches_in_half_precision(tmp_path, monkeypatch, parallel, dtype):
     """They also measure and answer for the founder."""
-    monkeypatch.setattr("geo_diloco.training.evaluation.cost.LARGE_PARAMETERS", 0)
+    monkeypatch.setattr("geo_diloco.learner.evaluation.cost.LARGE_PARAMETERS", 0)
     base, manifest = lora_run(tmp_path, stop=StopSpec(commits=24))
     with geo_diloco.found(manifest, run_dir=tmp_path / "founder") as founder:
         flags = ("--run-dir", tmp_path / "learner", "--parallel", parallel, "--dtype", dtype)

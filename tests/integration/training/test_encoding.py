@@ -12,7 +12,7 @@ import pytest
 
 import geo_diloco
 from geo_diloco.manifest import CodecSpec, EvalSpec, ModelSpec, RunManifest, StopSpec, SyncSpec
-from geo_diloco.training.planning.presets import demo_manifest
+from geo_diloco.planning.recipes.presets import demo_manifest
 from tests.support.peers import Peers
 
 pytestmark = [pytest.mark.integration, pytest.mark.benchmark, pytest.mark.timeout(900)]

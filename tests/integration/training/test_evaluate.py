@@ -10,13 +10,13 @@ from typer.testing import CliRunner
 
 import geo_diloco
 from geo_diloco.cli.app import app
+from geo_diloco.data.chat.encoder import Skipped
+from geo_diloco.data.chat.packing import TOKEN, TRAINED
 from geo_diloco.errors import ModelError
+from geo_diloco.models.corpus import run_encoder
 from geo_diloco.node.folder.prompting import PROMPTING_ASSET, read_prompting
 from geo_diloco.node.folder.rundir import RunDir, read_manifest
 from geo_diloco.tools.admin.export import export
-from geo_diloco.training.chat.encoder import Skipped
-from geo_diloco.training.chat.packing import TOKEN, TRAINED
-from geo_diloco.training.data.corpus import run_encoder
 from tests.support.chats import WORDS, published_template, save_chat_model, turns
 from tests.support.prepared import prepared
 

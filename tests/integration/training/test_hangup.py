@@ -16,8 +16,8 @@ from pathlib import Path
 import pytest
 
 from geo_diloco.demo.files import toml_from_manifest
+from geo_diloco.learner.checkpoint.store import load_learner
 from geo_diloco.manifest import DataSpec, EvalSpec, ModelSpec, RunManifest, SyncSpec
-from geo_diloco.training.checkpoint.store import load_learner
 from tests.support.waiting import LIMIT_S
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]

@@ -20,7 +20,9 @@ from geo_diloco.bench.harness.network import RelayNetwork
 from geo_diloco.common.observability import stderr_log
 from geo_diloco.config import PeerConfig, changed_manifest, manifest_from_toml
 from geo_diloco.demo.files import toml_from_manifest
+from geo_diloco.learner.loop.builtin import train
 from geo_diloco.manifest import Asset, LoraSpec, ModelSpec, RunManifest, StopSpec
+from geo_diloco.models.builder import build_model
 from geo_diloco.node import export
 from geo_diloco.node.api.standby import Standby
 from geo_diloco.node.folder.rundir import RunDir
@@ -28,8 +30,6 @@ from geo_diloco.node.resources import preflight
 from geo_diloco.node.startup import base_model
 from geo_diloco.runtime.storage.store import blob_ref
 from geo_diloco.runtime.transfer.throttle import Shaper
-from geo_diloco.training.loop.builtin import train
-from geo_diloco.training.models.builder import build_model
 from tests.support.commands import CLI, ONLINE
 from tests.support.corpus_servers import COMMIT, file_server
 from tests.support.model_folders import LLAMA, save_folder

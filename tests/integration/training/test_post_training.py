@@ -12,10 +12,10 @@ from transformers import AutoModelForCausalLM, Trainer, TrainingArguments
 
 import geo_diloco
 from geo_diloco.errors import UserError
+from geo_diloco.learner.step import Learner
 from geo_diloco.monitoring.health import assess
 from geo_diloco.runtime.storage.chain import read_entries
 from geo_diloco.runtime.wire.status import RunStatus
-from geo_diloco.training.learner.step import Learner
 from tests.support.script_runs import command, script_run
 from tests.support.torchrun import run_ranks
 

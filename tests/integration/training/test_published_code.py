@@ -19,8 +19,8 @@ from torch.utils.data import DataLoader
 from transformers import DistilBertConfig, DistilBertForMaskedLM, Trainer, TrainingArguments, pipeline
 
 import geo_diloco
+from geo_diloco.learner.step import Learner
 from geo_diloco.manifest import DataSpec, EvalSpec, LoraSpec, ModelSpec, RunManifest, StopSpec, SyncSpec
-from geo_diloco.training.learner.step import Learner
 from tests.support.chats import chat_tokenizer, numbered_chats, published_template, save_chat_model, write_chats
 from tests.support.devices import ACCELERATOR
 from tests.support.examples import snippets

@@ -12,10 +12,10 @@ from typer.testing import CliRunner
 import geo_diloco
 from geo_diloco.cli.app import app
 from geo_diloco.errors import ConfigError, DataError
+from geo_diloco.learner.loop.builtin import train
 from geo_diloco.node.folder.registry import register_folder
 from geo_diloco.node.handlers import evaluation, evaluation_model
 from geo_diloco.runtime.wire.samples import SampledAnswers
-from geo_diloco.training.loop.builtin import train
 from tests.support.chats import numbered_chats, published_template, save_chat_model, turns, write_chats
 from tests.support.prepared import prepared
 from tests.support.slow_founder import take_an_hour

@@ -17,6 +17,10 @@ import pytest
 
 import geo_diloco
 from geo_diloco.errors import BlobError
+from geo_diloco.learner.checkpoint import store as checkpoint
+from geo_diloco.learner.lifecycle import deadline
+from geo_diloco.learner.loop.builtin import inner_step, training_loss
+from geo_diloco.learner.step import Learner
 from geo_diloco.node import replay
 from geo_diloco.node.roles import outbound
 from geo_diloco.node.startup.join import catch_up
@@ -24,10 +28,6 @@ from geo_diloco.runtime.storage.chain import read_entries
 from geo_diloco.runtime.storage.store import BlobStore
 from geo_diloco.runtime.transfer.sources import SourcePool
 from geo_diloco.tape import summarize_tokens
-from geo_diloco.training.checkpoint import store as checkpoint
-from geo_diloco.training.learner.step import Learner
-from geo_diloco.training.lifecycle import deadline
-from geo_diloco.training.loop.builtin import inner_step, training_loss
 from tests.support.node.busy_learner import invite as invite
 from tests.support.node.busy_learner import make_learner, train_until
 from tests.support.process_run import Run, check_agreement

@@ -10,9 +10,9 @@ import transformers
 from torch.optim import lr_scheduler
 
 import geo_diloco
+from geo_diloco.learner.integrations.schedules import ScriptSchedule
+from geo_diloco.learner.integrations.workload import SharedWorkload
 from geo_diloco.node import extend, list_snapshots
-from geo_diloco.training.integrations.schedules import ScriptSchedule
-from geo_diloco.training.integrations.workload import SharedWorkload
 from tests.support.script_runs import command, script_run, train_in
 from tests.support.script_tasks import arguments, classifier, save_encoder
 from tests.support.waiting import wait_until

@@ -6,8 +6,8 @@ import pytest
 
 import geo_diloco
 from geo_diloco.manifest import ChatSpec, DataSpec, EvalSpec, LoraSpec, ModelSpec, RunManifest, StopSpec, SyncSpec
+from geo_diloco.models import base_weights, streaming
 from geo_diloco.node.resources.training_memory import ModelMemory
-from geo_diloco.training.models import base_weights, streaming
 from tests.support.chats import numbered_chats, published_template, save_chat_model, write_chats
 from tests.support.commands import CLI
 

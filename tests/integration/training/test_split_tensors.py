@@ -12,11 +12,11 @@ from transformers import AutoModelForCausalLM
 import geo_diloco
 from geo_diloco.config import manifest_from_toml
 from geo_diloco.errors import LayoutError
+from geo_diloco.learner.evaluation.heldout import Evaluator
 from geo_diloco.node import export, replay
 from geo_diloco.node.handlers import evaluation_model
 from geo_diloco.numerics import fragments
 from geo_diloco.runtime.storage.chain import read_entries
-from geo_diloco.training.evaluation.heldout import Evaluator
 
 pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("direct_peers"), pytest.mark.paced]
 MANIFEST = """

@@ -8,6 +8,7 @@ import pytest
 from geo_diloco.cli.monitor.status_text import status_text
 from geo_diloco.common.observability import Counters
 from geo_diloco.manifest import AdaptiveSpec, CodecSpec, ElectionSpec, EvalSpec, OuterSpec, StopSpec, SyncSpec
+from geo_diloco.planning.rules.tuner import SHORTEN_BELOW
 from geo_diloco.protocol.amendments import Changes
 from geo_diloco.protocol.events import PlanProposed
 from geo_diloco.protocol.messages import Commit, PlanChange
@@ -16,7 +17,6 @@ from geo_diloco.runtime.wire.status import build_status
 from geo_diloco.sim.protocol.faults import Amender
 from geo_diloco.sim.protocol.plans import FOUNDER, HostPlan, Plan
 from geo_diloco.sim.protocol.world import World
-from geo_diloco.tuning.tuner import SHORTEN_BELOW
 
 STEP_TOKENS = 24
 RATE = 3e-3

@@ -8,11 +8,11 @@ import pytest
 
 from geo_diloco.config import Fault
 from geo_diloco.errors import ConfigError
+from geo_diloco.models.builder import build_model
 from geo_diloco.sim.train.arms import Arm, ArmKind
 from geo_diloco.sim.train.comparison import run_arm
 from geo_diloco.sim.train.fleet import TrainingFleet, TrainingMachine
 from geo_diloco.sim.train.results import mean_loss
-from geo_diloco.training.models.builder import build_model
 from tests.support.simulated_training import TOKENS_PER_STEP, fleet, small_manifest
 
 STEPS = 20

@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 
 from geo_diloco.errors import ConfigError
+from geo_diloco.planning.recipes.presets import ModelName
 from geo_diloco.sim.train import arms as arms_module
 from geo_diloco.sim.train.arms import Arm, arms_from, base_manifest
 from geo_diloco.sim.train.comparison import run_arm
 from geo_diloco.sim.train.results import summarize
-from geo_diloco.training.planning.presets import ModelName
 from tests.support.simulated_training import fleet
 
 

@@ -5,11 +5,11 @@ from dataclasses import replace
 import pytest
 
 from geo_diloco.manifest import AdaptiveSpec, OuterSpec
+from geo_diloco.models.builder import build_model
 from geo_diloco.protocol.messages import PlanChange
 from geo_diloco.sim.clock import EventQueue
 from geo_diloco.sim.train.run import Simulation
 from geo_diloco.sim.train.shared_link import SharedLink
-from geo_diloco.training.models.builder import build_model
 from tests.support.simulated_training import TOKENS_PER_STEP, fleet, small_manifest
 
 LEARNERS = 3

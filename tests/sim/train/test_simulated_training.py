@@ -13,19 +13,19 @@ from torch import Tensor
 
 from geo_diloco.common.wording import text_of
 from geo_diloco.config import Fault, manifest_from_toml
+from geo_diloco.data.tokens import heldout_batches
 from geo_diloco.errors import ConfigError
+from geo_diloco.learner.evaluation.heldout import heldout_loss
 from geo_diloco.manifest import CodecSpec, OuterSpec, RunManifest
+from geo_diloco.models.builder import build_model
 from geo_diloco.numerics.fragments import gather, layout_from_module, named_trainable
 from geo_diloco.protocol.events import FragmentReplaced
 from geo_diloco.protocol.messages import Commit
 from geo_diloco.protocol.reasons import Why
+from geo_diloco.sim.train.baselines import synchronous_diloco
 from geo_diloco.sim.train.fleet import TrainingFleet
 from geo_diloco.sim.train.run import RunOutcome, Simulation
 from geo_diloco.tape.figures import chain_figures
-from geo_diloco.training.data.tokens import heldout_batches
-from geo_diloco.training.evaluation.heldout import heldout_loss
-from geo_diloco.training.experiments.baselines import synchronous_diloco
-from geo_diloco.training.models.builder import build_model
 from tests.support.hash_seeds import printed_under_another_hash_seed
 from tests.support.simulated_training import TOKENS_PER_STEP, fleet, lockstep_manifest, small_manifest, transformer
 

@@ -9,8 +9,8 @@ import pytest
 import torch
 
 import geo_diloco
+from geo_diloco.learner.step import Learner
 from geo_diloco.manifest import EvalSpec, ModelSpec, RunManifest, StopSpec, SyncSpec
-from geo_diloco.training.learner.step import Learner
 from tests.support.training.dense_model import DENSE
 
 

@@ -1,11 +1,11 @@
 """A corpus of small chunks, for the tests of reading ahead."""
 
+from geo_diloco.data.chunks import encode_chunk
+from geo_diloco.data.index import Chunk, CorpusIndex
+from geo_diloco.data.sources import CorpusRecord
+from geo_diloco.data.streaming import ChunkSource
+from geo_diloco.data.tokenizer import Encoder
 from geo_diloco.manifest import DataSpec
-from geo_diloco.training.data.chunks import encode_chunk
-from geo_diloco.training.data.index import Chunk, CorpusIndex
-from geo_diloco.training.data.sources import CorpusRecord
-from geo_diloco.training.data.streaming import ChunkSource
-from geo_diloco.training.data.tokenizer import Encoder
 
 ROWS = 4
 

@@ -15,8 +15,8 @@ from torch import nn
 
 import geo_diloco
 from geo_diloco.errors import LayoutError, RankError, RunDirError, UserError
-from geo_diloco.training.distributed import files
-from geo_diloco.training.learner import executor
+from geo_diloco.learner import executor
+from geo_diloco.learner.distributed import files
 from tests.support.tiny_language import TinyLanguage
 from tests.support.waiting import wait_until
 

@@ -11,11 +11,11 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
+from geo_diloco.devices.memory import is_dtensor
+from geo_diloco.learner.checkpoint.shard_storage import divide_shards
+from geo_diloco.learner.checkpoint.store import WaitForShards, begin_save, load_learner, seal_file
+from geo_diloco.learner.training_state import TrainingState
 from geo_diloco.numerics.fragments import layout_from_module, plain_buffers
-from geo_diloco.training.checkpoint.contents import is_dtensor
-from geo_diloco.training.checkpoint.shard_storage import divide_shards
-from geo_diloco.training.checkpoint.store import WaitForShards, begin_save, load_learner, seal_file
-from geo_diloco.training.state.local import TrainingState
 
 
 class Box:

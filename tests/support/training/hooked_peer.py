@@ -8,9 +8,9 @@ from typing import Any
 import torch
 from torch import nn
 
+from geo_diloco.learner.step import Learner
 from geo_diloco.manifest import ModelSpec
-from geo_diloco.training.learner.step import Learner
-from geo_diloco.training.models.builder import build_model
+from geo_diloco.models.builder import build_model
 from tests.support.training.dense_model import DENSE
 from tests.support.training.one_peer import OnePeer
 

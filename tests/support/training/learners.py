@@ -6,8 +6,8 @@ from typing import Any
 
 import torch
 
-from geo_diloco.training.learner.step import Learner, LearnerSetup
-from geo_diloco.training.loop.builtin import inner_step, training_loss
+from geo_diloco.learner.loop.builtin import inner_step, training_loss
+from geo_diloco.learner.step import Learner, LearnerSetup
 from tests.support.training.toy import ScriptedPort, layout_of, make_manifest, make_toy, vectors_of
 
 

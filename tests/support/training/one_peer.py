@@ -8,8 +8,8 @@ import torch
 from torch import Tensor, nn
 
 from geo_diloco.config import PeerConfig
-from geo_diloco.training.learner.port import FinishOrder
-from geo_diloco.training.learner.step import Learner, LearnerSetup
+from geo_diloco.learner.port import FinishOrder
+from geo_diloco.learner.step import Learner, LearnerSetup
 from tests.support.training.toy import ScriptedPort, layout_of, make_manifest, make_toy, vectors_of
 
 

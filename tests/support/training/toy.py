@@ -9,12 +9,12 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
+from geo_diloco.learner.checkpoint.store import copy_state
+from geo_diloco.learner.port import Order, SampleOrder
 from geo_diloco.manifest import InnerSpec, RunManifest, StopSpec, SyncSpec
+from geo_diloco.models.builder import model_factory
 from geo_diloco.numerics.fragments import Layout, gather, layout_from_module, named_trainable
 from geo_diloco.protocol.events import Event
-from geo_diloco.training.checkpoint.store import copy_state
-from geo_diloco.training.learner.port import Order, SampleOrder
-from geo_diloco.training.models.builder import model_factory
 
 
 class Output(NamedTuple):

@@ -7,7 +7,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from geo_diloco.training.learner.step import Learner, LearnerSetup
+from geo_diloco.learner.step import Learner, LearnerSetup
 from tests.support.training.toy import ScriptedPort, Toy, layout_of, make_manifest, make_toy, vectors_of
 
 

@@ -11,7 +11,7 @@ import torch
 
 from geo_diloco.bench.cases import device, device_paths
 from geo_diloco.manifest import DataSpec, ModelSpec, RunManifest
-from geo_diloco.training.models import attention
+from geo_diloco.models import attention
 
 
 @pytest.mark.slow

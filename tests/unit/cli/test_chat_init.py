@@ -11,8 +11,8 @@ from typer.testing import CliRunner
 
 from geo_diloco.cli.app import app
 from geo_diloco.config import load_manifest
+from geo_diloco.data import survey
 from geo_diloco.errors import ConfigError, DataError
-from geo_diloco.training.data import survey
 from tests.support.chats import WORDS, numbered_chats, published_template, save_chat_model, turns, write_chats
 from tests.support.corpora import jsonl, table
 

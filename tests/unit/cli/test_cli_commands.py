@@ -31,10 +31,10 @@ from geo_diloco.errors import (
     TapeError,
     UserError,
 )
+from geo_diloco.learner.lifecycle.control import TrainingControl
 from geo_diloco.manifest import RunManifest
 from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.tape import ReplayResult
-from geo_diloco.training.lifecycle.control import TrainingControl
 from tests.support.status_document import RUN, STATUS
 
 LOCAL = Invite(run=RUN, bootstraps=("/ip4/127.0.0.1/tcp/1/p2p/Qm1",))

@@ -13,8 +13,8 @@ import pytest
 from geo_diloco.cli.gguf import add_gguf, converter_for, with_gguf_type
 from geo_diloco.errors import ConfigError, ModelError
 from geo_diloco.manifest import DataSpec, ModelSpec, RunManifest
-from geo_diloco.training.gguf import converter, fetch
-from geo_diloco.training.gguf.rehearsal import rehearse
+from geo_diloco.models.gguf import converter, fetch
+from geo_diloco.models.gguf.rehearsal import rehearse
 from tests.support import llama_cpp
 from tests.support.forks import PYTHON, REPOSITORY
 from tests.support.model_folders import SMALL_LORA, save_folder, tiny_model

@@ -15,13 +15,13 @@ from typer.testing import CliRunner
 from geo_diloco.cli.app import app
 from geo_diloco.cli.fleet_text import assumed_links, time_lines
 from geo_diloco.config import load_manifest, manifest_from_toml
+from geo_diloco.data.tokens import batches_for
 from geo_diloco.errors import UserError
 from geo_diloco.manifest import DataSpec, ModelSpec, RunManifest, StopSpec
-from geo_diloco.training.data.tokens import batches_for
-from geo_diloco.training.models.builder import build_model
-from geo_diloco.training.models.pretrained import prepare_model
-from geo_diloco.training.planning.presets import demo_model_config
-from geo_diloco.training.planning.recipe import Recipe, RecipeOptions, choose_settings, make_recipe, to_toml
+from geo_diloco.models.builder import build_model
+from geo_diloco.models.pretrained import prepare_model
+from geo_diloco.planning.recipes.presets import demo_model_config
+from geo_diloco.planning.recipes.recipe import Recipe, RecipeOptions, choose_settings, make_recipe, to_toml
 from tests.support.model_folders import save_folder
 from tests.support.tuned_fleet import Fleet
 
@@ -275,7 +275,7 @@ def test_settings_are_valid_at_every_size() -> None:
 
 @pytest.mark.parametrize("count", [1, 3])
 def test_text_files_that_exceed_the_sample_are_counted_exactly(monkeypatch, count):
-    monkeypatch.setattr("geo_diloco.training.data.survey.SAMPLE_BYTES", 1 << 14)
+    monkeypatch.setattr("geo_diloco.data.survey.SAMPLE_BYTES", 1 << 14)
     Path("texts").mkdir()
     for number in range(count):
         Path(f"texts/{number}.txt").write_text(f"{number}\n" + Path(CORPUS).read_text())

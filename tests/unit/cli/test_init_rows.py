@@ -15,7 +15,7 @@ from typer.testing import CliRunner
 from geo_diloco.cli.app import app, main
 from geo_diloco.config import load_manifest
 from geo_diloco.errors import ConfigError, DataError
-from geo_diloco.training.data.corpus import list_files
+from geo_diloco.models.corpus import list_files
 from tests.support.chats import save_chat_model
 from tests.support.corpora import jsonl, table
 from tests.support.row_shapes import COUNT, SHAPES, WRONG, asked, passage, told

@@ -7,7 +7,7 @@ from rich.console import Console
 from rich.live import Live
 
 from geo_diloco.cli.monitor import notices
-from geo_diloco.training.models import hub
+from geo_diloco.models import hub
 
 
 class Terminal(io.StringIO):

@@ -17,13 +17,13 @@ from geo_diloco.node.folder.evaluators import EVALUATORS_FILE
 from geo_diloco.node.folder.finished import model_text
 from geo_diloco.node.folder.rundir import PEER_FILES, RunDir, hold
 from geo_diloco.node.folder.samples import SAMPLES_FILE
+from geo_diloco.planning import plan
 from geo_diloco.runtime.storage.description import DESCRIPTION_FILE
 from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.runtime.wire.status import RunStatus
 from geo_diloco.tools.admin import status
 from geo_diloco.tools.admin.runs import local_runs, remove_run
 from geo_diloco.tools.admin.stopped import is_only_server_stopped
-from geo_diloco.tools.planning import plan
 from tests.support.node.finished_folder import MANIFEST, folder
 from tests.support.small_model import FACTORY
 from tests.support.stored_runs import copy_run

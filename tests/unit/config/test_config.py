@@ -91,7 +91,7 @@ def test_the_template_shows_every_key_and_its_default_unless_marked() -> None:
 
 
 def test_the_template_is_the_demos_run_but_for_its_name_and_what_goes_with_its_length() -> None:
-    from geo_diloco.training.planning.presets import demo_manifest
+    from geo_diloco.planning.recipes.presets import demo_manifest
 
     demo, mine = demo_manifest(), manifest_from_toml(TEMPLATE)
     # TOML has no null: what the demo's config sets to None is left to the family's default, which bytes never use.

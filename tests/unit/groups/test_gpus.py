@@ -129,7 +129,7 @@ def test_the_gpus_share_the_disk_that_the_base_leaves(tmp_path, base_mb, limits_
 )
 def test_all_gpus_are_used_unless_one_is_named(settings, count, monkeypatch):
     monkeypatch.setattr("geo_diloco.node.machine.gpus.preferred_gpus", lambda: [0, 2])
-    monkeypatch.setattr("geo_diloco.training.devices.accelerator_type", lambda: "cuda")
+    monkeypatch.setattr("geo_diloco.devices.accelerators.accelerator_type", lambda: "cuda")
     assert learner._gpus(PeerConfig(**settings)) == ["cuda:0", "cuda:2"][:count]
 
 

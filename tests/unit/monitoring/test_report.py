@@ -5,9 +5,9 @@ import html
 import pytest
 
 from geo_diloco.cli.monitor.status_text import status_text
+from geo_diloco.models.card import add_report
 from geo_diloco.monitoring.report import report_lines, report_of
 from geo_diloco.runtime.wire.samples import ExactScore, SamplesInfo
-from geo_diloco.training.models.card import add_report
 from tests.support.reports import finished_status
 
 LABELS = {"is_narrow": True, "repeated_answers": 1.0, "has_adapter": True, "kept": 0}

@@ -8,6 +8,7 @@ import pytest
 import torch
 
 from geo_diloco.errors import FrameError, NonFiniteFrame
+from geo_diloco.learner.replica import Replica
 from geo_diloco.manifest import CodecSpec, RunManifest, SyncSpec
 from geo_diloco.numerics import fused
 from geo_diloco.numerics.codecs import frame as codec
@@ -21,7 +22,6 @@ from geo_diloco.numerics.sketch import Sketch
 from geo_diloco.protocol.effects import ApplyUpdate, Merge, MergeInput
 from geo_diloco.protocol.messages import BlobRef
 from geo_diloco.runtime.outer_state import MergeError, OuterState
-from geo_diloco.training.learner.replica import Replica
 
 DIGEST = "ab" * 32
 SIZES = (1, 15, 64, 4097, CHUNK_ELEMENTS, CHUNK_ELEMENTS + 4096 + 33)
@@ -281,7 +281,7 @@ from geo_diloco.manifest import CodecSpec
 from geo_diloco.numerics.codecs.fragment import decode_fragment, encode_fragment
 from geo_diloco.numerics.fragments import layout_from_module
 from geo_diloco.numerics.merge import StreamingMerge
-from geo_diloco.training.learner.replica import Replica
+from geo_diloco.learner.replica import Replica
 
 layout = layout_from_module(model := torch.nn.Linear(99, 100), num_fragments=1)
 replica, theta = Replica(model, layout), torch.zeros(10_000)

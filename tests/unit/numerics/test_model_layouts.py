@@ -17,10 +17,10 @@ from torch.testing._internal.distributed.fake_pg import FakeStore
 
 from geo_diloco.errors import LayoutError
 from geo_diloco.manifest import ModelSpec, RunManifest, SyncSpec
+from geo_diloco.models.builder import build_model, build_skeleton, model_factory
 from geo_diloco.node.resources.preflight import learner_layout
 from geo_diloco.numerics.fragments import Layout, gather, layout_for_run, layout_from_module, named_trainable, scatter_
 from geo_diloco.numerics.merge import StreamingMerge
-from geo_diloco.training.models.builder import build_model, build_skeleton, model_factory
 
 
 @model_factory

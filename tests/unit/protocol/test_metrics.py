@@ -6,8 +6,8 @@ import random
 import pytest
 import torch
 
+from geo_diloco.learner.lifecycle.metrics import MetricBuffer
 from geo_diloco.protocol.metrics import METRICS_MAX, cost_trend, merged_cost
-from geo_diloco.training.lifecycle.metrics import MetricBuffer
 
 
 def alarms(chances, seed):

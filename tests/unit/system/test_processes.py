@@ -15,6 +15,7 @@ import torch
 
 from geo_diloco.common.observability import EventLog
 from geo_diloco.config import PeerConfig
+from geo_diloco.models.interrupts import StepInterrupted, checks_between_layers
 from geo_diloco.node.control import supervisor
 from geo_diloco.node.control.conditions import QUIET_S, IdleDetector
 from geo_diloco.node.control.sensors import MachineUse, UseSensor
@@ -22,7 +23,6 @@ from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.system import desktop, limited, name_lock, shell
 from geo_diloco.system.limited import LimitedProcess, WorkerEnded
 from geo_diloco.system.name_lock import NameLock, NameTaken
-from geo_diloco.training.lifecycle.interrupts import StepInterrupted, checks_between_layers
 from tests.support.systems import CTRL_C_EVENT, CTRL_CLOSE_EVENT, IS_WINE, unix_only, windows_only
 from tests.support.waiting import LIMIT_S
 

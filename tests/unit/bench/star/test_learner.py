@@ -8,7 +8,7 @@ import torch
 from geo_diloco.bench.star.learner import Noise, Walk, noise
 from geo_diloco.bench.star.plan import num_rows_for
 from geo_diloco.config import manifest_from_toml
-from geo_diloco.training.models.builder import build_model
+from geo_diloco.models.builder import build_model
 
 
 def test_every_parameter_has_moved_once_after_a_cycle_and_none_twice() -> None:

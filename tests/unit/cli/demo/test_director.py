@@ -18,9 +18,9 @@ from geo_diloco.cli.demo.status import StatusPoller
 from geo_diloco.cli.demo.view import DemoFrame
 from geo_diloco.demo.files import DemoFiles, create_demo_files
 from geo_diloco.demo.processes import ChildFailed, Children
+from geo_diloco.learner.lifecycle.deadline import plan_leave
 from geo_diloco.manifest import RunManifest
 from geo_diloco.runtime.wire.status import RunStatus
-from geo_diloco.training.lifecycle.deadline import plan_leave
 
 FAKE = Path(__file__).with_name("fake_program.py")
 
@@ -52,9 +52,9 @@ class Seen:
 @pytest.fixture(autouse=True)
 def preset(monkeypatch: pytest.MonkeyPatch) -> None:
     """The real preset lives beside torch."""
-    stand_in = types.ModuleType("geo_diloco.training.planning.presets")
+    stand_in = types.ModuleType("geo_diloco.planning.recipes.presets")
     stand_in.demo_manifest = RunManifest  # type: ignore[attr-defined]
-    monkeypatch.setitem(sys.modules, "geo_diloco.training.planning.presets", stand_in)
+    monkeypatch.setitem(sys.modules, "geo_diloco.planning.recipes.presets", stand_in)
 
 
 @pytest.fixture

@@ -14,11 +14,11 @@ import pytest
 from geo_diloco.common.observability import EventLog
 from geo_diloco.config import PeerConfig
 from geo_diloco.errors import RunDirError, SlowError, UserError
+from geo_diloco.learner.lifecycle.deadline import plan_leave
 from geo_diloco.node.control.channel import sockets_of
 from geo_diloco.node.control.commands import send_command
 from geo_diloco.node.control.supervisor import PeerSupervisor
 from geo_diloco.node.folder.rundir import RunDir, hold
-from geo_diloco.training.lifecycle.deadline import plan_leave
 from tests.support.node.invites import INVITE
 
 Start = Callable[..., PeerSupervisor]

@@ -13,9 +13,9 @@ import pytest
 from geo_diloco.common.observability import EventLog
 from geo_diloco.config import PeerConfig
 from geo_diloco.config.hours import Hours
+from geo_diloco.learner.lifecycle.control import TrainingControl
 from geo_diloco.node.control.conditions import IdleDetector, PauseConditions
 from geo_diloco.node.control.sensors import MachineUse, UseSensor
-from geo_diloco.training.lifecycle.control import TrainingControl
 
 
 @pytest.fixture(autouse=True)

@@ -9,6 +9,7 @@ import pytest
 import torch
 
 from geo_diloco.manifest import ModelSpec, RunManifest, Seq, SyncSpec, Version
+from geo_diloco.models.builder import build_model
 from geo_diloco.node.handlers import evaluation, evaluation_model
 from geo_diloco.numerics.codecs import frame as codec
 from geo_diloco.numerics.fragments import gather, layout_from_module, named_trainable
@@ -16,7 +17,6 @@ from geo_diloco.protocol.chain.ledger import Ledger
 from geo_diloco.protocol.effects import Audit, Evaluate, MergeInput
 from geo_diloco.protocol.events import Audited, Evaluated
 from geo_diloco.runtime.driver import Driver
-from geo_diloco.training.models.builder import build_model
 from tests.support.node.contexts import node_context
 from tests.support.node.fake_core import ANN, P0, UP, RecordingCore
 

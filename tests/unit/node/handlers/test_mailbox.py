@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 
 from geo_diloco.common.observability import EventLog
+from geo_diloco.learner.port import FinishOrder, SampleOrder
 from geo_diloco.node.handlers.mailbox import HOLD_S, Mailbox
 from geo_diloco.protocol.events import LimitReached, StepDone, Tick
 from geo_diloco.runtime.driver import Driver
-from geo_diloco.training.learner.port import FinishOrder, SampleOrder
 from tests.support.node.fake_core import RecordingCore
 
 LONG_S = 600.0

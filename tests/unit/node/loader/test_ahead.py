@@ -9,17 +9,17 @@ import pytest
 
 from geo_diloco.common.observability import EventLog
 from geo_diloco.config import PeerConfig
+from geo_diloco.data import tokenizer_pool
+from geo_diloco.data.cache import TokenCache
+from geo_diloco.data.chunks import encode_chunk
+from geo_diloco.data.mixture import Mixture
+from geo_diloco.data.sources import CorpusRecord
+from geo_diloco.data.streaming import CURSOR_STRIDE, ChunkSource
+from geo_diloco.data.tokenizer import Encoder
 from geo_diloco.errors import DataError
 from geo_diloco.manifest import DataSpec, SourceSpec
 from geo_diloco.node.loader import ahead
 from geo_diloco.node.loader.ahead import Position, ReadAhead
-from geo_diloco.training.data import tokenizer_pool
-from geo_diloco.training.data.cache import TokenCache
-from geo_diloco.training.data.chunks import encode_chunk
-from geo_diloco.training.data.mixture import Mixture
-from geo_diloco.training.data.sources import CorpusRecord
-from geo_diloco.training.data.streaming import CURSOR_STRIDE, ChunkSource
-from geo_diloco.training.data.tokenizer import Encoder
 from tests.support.chats import chat_tokenizer
 from tests.support.node.chunks import ROWS, chunks, listed
 from tests.support.waiting import wait_until

@@ -14,19 +14,19 @@ import pytest
 
 from geo_diloco.common.observability import EventLog
 from geo_diloco.config import PeerConfig, manifest_from_bytes
+from geo_diloco.data import index
+from geo_diloco.data.chat.packing import PADDING, TOKEN, TRAINED
+from geo_diloco.data.chunks import content_digest
 from geo_diloco.errors import DataError, ModelError
+from geo_diloco.learner.evaluation.heldout import Evaluator, heldout_loss
 from geo_diloco.manifest import ChatSpec, DataSpec, ModelSpec, RowSpec, RunManifest, SourceSpec
+from geo_diloco.models.pretrained import prepare_model
 from geo_diloco.node.folder.corpus_summary import read_summary
 from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.node.loader.data import PeerData
 from geo_diloco.node.startup.corpus import check_served_corpus, prepare_corpus, served_blobs
 from geo_diloco.runtime.storage.assets import AssetStore
 from geo_diloco.runtime.wire.releases import newest_feature
-from geo_diloco.training.chat.packing import PADDING, TOKEN, TRAINED
-from geo_diloco.training.data import index
-from geo_diloco.training.data.chunks import content_digest
-from geo_diloco.training.evaluation.heldout import Evaluator, heldout_loss
-from geo_diloco.training.models.pretrained import prepare_model
 from tests.support.chats import WORDS, chat_tokenizer, numbered_chats, save_chat_model, write_chats
 from tests.support.model_folders import tiny_model
 from tests.support.stored_runs import FIXTURES
@@ -121,7 +121,7 @@ def test_a_better_guess_changes_neither_the_run_s_files_nor_a_site_s(tmp_path, m
     unlike = write_rows(tmp_path / "unlike.jsonl", lambda n: {"question": "#200#", "answer": f"#{n}#"})
     before = run.epochs(data_dir=unlike)
     other = RowSpec(prompt_field="answer", answer_field="question", guessed=True)
-    monkeypatch.setattr("geo_diloco.training.data.sources.guessing.guess.guess", lambda *_: other)
+    monkeypatch.setattr("geo_diloco.data.sources.guessing.guess.guess", lambda *_: other)
     assert np.array_equal(run.epochs(data_dir=unlike), before)
     assert len(found := trained_numbers(run.epochs(data_dir=alike))) == 38 and max(found) < 100
 
@@ -143,7 +143,7 @@ def test_a_text_run_refuses_a_learners_chats(tmp_path):
 
 
 def test_a_model_that_cannot_isolate_examples_is_padded(tmp_path, monkeypatch):
-    monkeypatch.setattr("geo_diloco.training.data.corpus.isolates", lambda model: False)
+    monkeypatch.setattr("geo_diloco.models.corpus.isolates", lambda model: False)
     source = str(write_chats(tmp_path / "a.jsonl", numbered_chats(100)))
     assert [len(numbers(row)) for row in Run(tmp_path / "unset", source=source).epochs()] == [1] * 95
     with pytest.raises(ModelError, match=r"data\.chat\.packing = false"):

@@ -14,6 +14,9 @@ import pytest
 
 from geo_diloco.common import observability
 from geo_diloco.common.observability import EventLog
+from geo_diloco.data.chunks import DECODED_BYTES_MAX, decompress, encode_chunk, plain_frame
+from geo_diloco.data.index import CHUNK_BYTES, SCANNED_BYTES_MAX, Chunk, ChunkReader, FileList
+from geo_diloco.data.sources import Location, Reader, discover
 from geo_diloco.errors import BlobError, DataError
 from geo_diloco.manifest import DataSpec, ModelSpec, RunManifest
 from geo_diloco.node.folder.corpus_summary import read_summary
@@ -21,9 +24,6 @@ from geo_diloco.node.startup import indexing, scan
 from geo_diloco.node.startup.corpus import check_served_corpus, prepare_corpus, serve_from_copy, served_blobs
 from geo_diloco.node.startup.scan_journal import ScanJournal, ScanJournals
 from geo_diloco.runtime.storage.assets import AssetStore
-from geo_diloco.training.data.chunks import DECODED_BYTES_MAX, decompress, encode_chunk, plain_frame
-from geo_diloco.training.data.index import CHUNK_BYTES, SCANNED_BYTES_MAX, Chunk, ChunkReader, FileList
-from geo_diloco.training.data.sources import Location, Reader, discover
 from tests.support.indexed_run import ROWS, Run, jsonl, write
 
 IDS = np.random.default_rng(0).integers(0, 256, 50_001).astype("<u2")
@@ -132,7 +132,7 @@ def test_text_in_a_run_on_token_files_without_a_tokenizer_gets_a_warning(tmp_pat
 def test_a_source_past_the_limit_of_the_index_is_refused_before_the_scan(tmp_path, monkeypatch):
     entry = f'[{SCANNED_BYTES_MAX},{SCANNED_BYTES_MAX},"{"0" * 64}",{DECODED_BYTES_MAX}],'
     assert len(entry) * SCANNED_BYTES_MAX // CHUNK_BYTES < DECODED_BYTES_MAX - 1000
-    monkeypatch.setattr("geo_diloco.training.data.index.SCANNED_BYTES_MAX", 80_000)
+    monkeypatch.setattr("geo_diloco.data.index.SCANNED_BYTES_MAX", 80_000)
     reads = spy(monkeypatch, ChunkReader, "read")
     with pytest.raises(DataError, match=r"has 100 kB, .* holds 40\.0 kB .* among 3 or more"):
         Run(tmp_path, shards(tmp_path / "corpus"), serve=True)

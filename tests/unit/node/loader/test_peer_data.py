@@ -11,6 +11,8 @@ import pytest
 
 from geo_diloco.common.observability import EventLog
 from geo_diloco.config import PeerConfig, manifest_from_bytes
+from geo_diloco.data.order import permutation
+from geo_diloco.data.sources import Reader
 from geo_diloco.errors import ConsentError, DataError, ManifestError, RunDirError
 from geo_diloco.manifest import Asset, SourceSpec
 from geo_diloco.node.corpus_index import INDEX_ASSET, read_index
@@ -20,8 +22,6 @@ from geo_diloco.node.loader.data import PeerData
 from geo_diloco.node.startup.consent import record_founder, record_learner
 from geo_diloco.node.startup.corpus import check_served_corpus, served_blobs
 from geo_diloco.runtime.storage.assets import AssetStore
-from geo_diloco.training.data.order import permutation
-from geo_diloco.training.data.sources import Reader
 from tests.support.indexed_run import ROWS, Run, jsonl, rows_in, write
 from tests.support.stored_runs import FIXTURES
 

@@ -1,8 +1,8 @@
 """A run from scratch shuffles its sequences within chunks that hold many documents."""
 
+from geo_diloco.data.index import WIDE_SHARES
 from geo_diloco.manifest import AdaptiveSpec
 from geo_diloco.node.corpus_index import read_index
-from geo_diloco.training.data.index import WIDE_SHARES
 from tests.support.indexed_run import Run, write
 
 ROWS = [f"<{n:05}>" + 56 * "." for n in range(5000)]

@@ -12,10 +12,10 @@ from types import SimpleNamespace
 import pytest
 import torch
 
+from geo_diloco.devices import accelerators as devices
 from geo_diloco.errors import ConfigError
 from geo_diloco.node.machine import gpus, hardware, torch_builds
 from geo_diloco.node.machine.hardware import claim_device, device_text, device_warning, pick_device
-from geo_diloco.training import devices
 from tests.support.devices import on_device
 
 CPU = torch.device("cpu")

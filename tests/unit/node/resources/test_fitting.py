@@ -16,23 +16,23 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
 from geo_diloco.config import PeerConfig
+from geo_diloco.devices.accelerators import device_module
 from geo_diloco.errors import ConfigError, ResourceError
+from geo_diloco.learner.loop import builtin as loop
 from geo_diloco.manifest import Asset, DataSpec, LoraSpec, ModelSpec, RunManifest, StopSpec, SyncSpec
+from geo_diloco.models import activations, loss, streaming
+from geo_diloco.models.builder import base_layout, build_model, build_skeleton, run_layout
+from geo_diloco.models.frozen import Placement, Streaming, expand_on_use, place_
+from geo_diloco.models.kernels import fast_kernels
+from geo_diloco.models.lora import base_name
+from geo_diloco.models.pretrained import prepare_model
 from geo_diloco.node.machine import hardware
 from geo_diloco.node.resources import estimates as resources
 from geo_diloco.node.resources import fitting
 from geo_diloco.node.resources.fitting import choose_plan, fit_learner
 from geo_diloco.node.resources.preflight import check_assets, checked_layout
 from geo_diloco.node.resources.training_memory import HEAP_OVERHEAD, ModelMemory, Workload
-from geo_diloco.training.devices import device_module
-from geo_diloco.training.loop import builtin as loop
-from geo_diloco.training.models import activations, loss, streaming
-from geo_diloco.training.models.builder import base_layout, build_model, build_skeleton, run_layout
-from geo_diloco.training.models.frozen import Placement, Streaming, expand_on_use, place_
-from geo_diloco.training.models.kernels import fast_kernels
-from geo_diloco.training.models.lora import base_name
-from geo_diloco.training.models.pretrained import prepare_model
-from geo_diloco.training.planning.recipe import choose_settings
+from geo_diloco.planning.recipes.recipe import choose_settings
 from tests.support.devices import ACCELERATOR, on_device
 from tests.support.families import REAL_SIZES
 from tests.support.training.shapes_only import ShapesOnly
@@ -120,7 +120,7 @@ def test_four_bits_are_not_chosen_without_bitsandbytes(card, monkeypatch):
     run = recipe("Llama-3.2-1B", lora=True, layers=4)
     card.free = choose_plan(*run, PeerConfig(), GPU, 0).needed_bytes + fitting.RESERVE_BYTES
     assert fit_learner(*run, PeerConfig()).work.quantized
-    monkeypatch.setattr("geo_diloco.training.models.frozen.find_spec", lambda name: None)
+    monkeypatch.setattr("geo_diloco.models.frozen.find_spec", lambda name: None)
     assert not fit_learner(*run, PeerConfig(resource_check=False)).work.quantized
     with pytest.raises(ResourceError, match="pip install bitsandbytes"):
         chosen(run)
@@ -391,7 +391,7 @@ def test_the_estimate_is_close_to_the_peak_on_the_device(
     manifest, device = RunManifest(model=spec, data=data), torch.device(ACCELERATOR, 0)
     if lora:
         build_model(spec).bfloat16().save_pretrained(tmp_path / "published")
-        monkeypatch.setattr("geo_diloco.training.models.pretrained.BYTE_VOCABULARY_MAX", 8192)
+        monkeypatch.setattr("geo_diloco.models.pretrained.BYTE_VOCABULARY_MAX", 8192)
         spec = ModelSpec(pretrained=str(tmp_path / "published"), lora=LoraSpec())
         manifest, _ = prepare_model(replace(manifest, model=spec), tmp_path, print)
     gc.collect()

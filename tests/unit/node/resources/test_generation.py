@@ -10,10 +10,10 @@ from transformers import AutoModelForCausalLM
 
 from geo_diloco.errors import ResourceError
 from geo_diloco.manifest import ModelSpec
+from geo_diloco.models.base_reader import BaseTensor
+from geo_diloco.models.builder import empty_base, load_frozen
 from geo_diloco.node.resources import estimates, fitting
 from geo_diloco.tools.answers.models import ChatOpener
-from geo_diloco.training.models.base_reader import BaseTensor
-from geo_diloco.training.models.builder import empty_base, load_frozen
 from tests.support.chats import save_chat_model
 from tests.support.devices import RTX_4090, WITHOUT_BFLOAT16, install_cards, on_device
 from tests.support.training.shapes_only import ShapesOnly

@@ -16,16 +16,16 @@ import torch
 from torch import nn
 
 from geo_diloco.config import PeerConfig
+from geo_diloco.data import chunks
+from geo_diloco.data.index import FileList
+from geo_diloco.data.tokenizer_files import load_tokenizer
 from geo_diloco.errors import DataError, RemoteProtocolError, ResourceError
 from geo_diloco.manifest import Asset, DataSpec, ModelSpec, RunManifest, SyncSpec
+from geo_diloco.models import bounds
+from geo_diloco.models.builder import model_factory, run_layout
 from geo_diloco.node.resources.estimates import check_resources
 from geo_diloco.node.resources.preflight import check_assets, check_update, checked_layout
 from geo_diloco.protocol.messages import BlobRef
-from geo_diloco.training.data import chunks
-from geo_diloco.training.data.index import FileList
-from geo_diloco.training.models import bounds
-from geo_diloco.training.models.builder import model_factory, run_layout
-from geo_diloco.training.models.tokenizer_files import load_tokenizer
 from tests.support.runtime.samples import D1, PEER, commit
 
 CONFIG = PeerConfig(max_memory=2 << 30, device="cpu")

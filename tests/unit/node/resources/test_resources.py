@@ -13,12 +13,12 @@ import torch
 from geo_diloco.config import PeerConfig
 from geo_diloco.config.quantities import num_bytes
 from geo_diloco.errors import ResourceError
+from geo_diloco.models.bounds import MemoryShortageError
 from geo_diloco.node.resources import estimates as resources
 from geo_diloco.node.resources.estimates import DiskShortageError, check_resources, check_script, estimate
 from geo_diloco.node.resources.fitting import fit_learner
 from geo_diloco.numerics.fragments import Layout, TensorSpec
 from geo_diloco.runtime.storage.store import DISK_RESERVE_BYTES
-from geo_diloco.training.models.bounds import MemoryShortageError
 from tests.support.node.large_run import LAYOUT, MANIFEST
 
 

@@ -12,14 +12,14 @@ from torch.profiler import ProfilerActivity, profile
 from torch.testing._internal.distributed.fake_pg import FakeStore
 
 from geo_diloco.config import PeerConfig
+from geo_diloco.learner.distributed.parallel import shard_model
+from geo_diloco.learner.loop import builtin as loop
 from geo_diloco.manifest import DataSpec, InnerSpec, ModelSpec, RunManifest
+from geo_diloco.models import loss
+from geo_diloco.models.builder import build_model, run_layout
+from geo_diloco.models.kernels import fast_kernels
 from geo_diloco.node.resources import estimates, fitting
 from geo_diloco.node.resources.training_memory import ModelMemory, Workload
-from geo_diloco.training.distributed.parallel import shard_model
-from geo_diloco.training.loop import builtin as loop
-from geo_diloco.training.models import loss
-from geo_diloco.training.models.builder import build_model, run_layout
-from geo_diloco.training.models.kernels import fast_kernels
 from tests.support.families import REAL_SIZES
 from tests.support.tiers import weekly
 

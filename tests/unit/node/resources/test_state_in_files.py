@@ -15,6 +15,8 @@ import torch
 
 from geo_diloco.config import PeerConfig
 from geo_diloco.manifest import FragmentId, ModelSpec, RunManifest, SyncSpec
+from geo_diloco.models.bounds import MemoryShortageError
+from geo_diloco.models.builder import build_model
 from geo_diloco.node.machine.memory import is_on_ram_disk
 from geo_diloco.node.resources import estimates as resources
 from geo_diloco.node.resources import preflight, weights
@@ -24,8 +26,6 @@ from geo_diloco.node.startup.scratch import map_state_if_needed
 from geo_diloco.numerics.fragments import Layout, TensorSpec
 from geo_diloco.runtime.storage.disk import StoreFullError
 from geo_diloco.tools.doctor import capacity
-from geo_diloco.training.models.bounds import MemoryShortageError
-from geo_diloco.training.models.builder import build_model
 from tests.support.model_folders import LLAMA, save_folder, tiny_model
 from tests.support.node.contexts import node_context
 

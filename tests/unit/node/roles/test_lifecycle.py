@@ -17,6 +17,7 @@ import torch
 from geo_diloco.common.observability import EventLog
 from geo_diloco.config import PeerConfig
 from geo_diloco.errors import LayoutError
+from geo_diloco.learner.lifecycle.control import TrainingControl
 from geo_diloco.manifest import RunManifest, SyncSpec
 from geo_diloco.node.addresses.settings import read_ports
 from geo_diloco.node.folder.rundir import RunDir
@@ -25,7 +26,6 @@ from geo_diloco.node.roles.listening import ListeningLauncher, ListeningNode
 from geo_diloco.node.roles.outbound import OutboundLauncher, OutboundNode
 from geo_diloco.numerics.fragments import fragment_digest, layout_from_module
 from geo_diloco.runtime.wire.identity import Identity
-from geo_diloco.training.lifecycle.control import TrainingControl
 from tests.support.node.contexts import node_context
 
 MANIFEST = RunManifest(sync=SyncSpec(num_fragments=1))

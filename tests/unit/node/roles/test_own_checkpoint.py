@@ -7,12 +7,12 @@ import json
 import pytest
 
 from geo_diloco.errors import RunDirError
+from geo_diloco.learner.checkpoint.store import LearnerCheckpoint
 from geo_diloco.manifest import PeerId
 from geo_diloco.node.roles.outbound import _accounts_of
 from geo_diloco.protocol.effects import PersistAccounts
 from geo_diloco.runtime.storage.snapshots import snapshot_loaded_event
 from geo_diloco.tape import to_json
-from geo_diloco.training.checkpoint.store import LearnerCheckpoint
 from tests.support.protocol.chains import ANN, BEN, ChainBuilder
 
 BOOKS = PersistAccounts(

@@ -9,11 +9,11 @@ from types import SimpleNamespace
 import pytest
 
 from geo_diloco.common.observability import EventLog
+from geo_diloco.learner.lifecycle.control import TrainingControl
 from geo_diloco.node.services import backlog
 from geo_diloco.node.services.backlog import PAUSE_SWEEPS, BacklogGate
 from geo_diloco.protocol.events import Tick
 from geo_diloco.runtime.driver import Driver
-from geo_diloco.training.lifecycle.control import TrainingControl
 from tests.support.node.fake_core import RecordingCore
 
 pytestmark = pytest.mark.usefixtures("virtual_time")

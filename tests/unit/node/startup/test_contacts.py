@@ -30,6 +30,7 @@ from geo_diloco.node.startup.contacts import (
     introduction_from,
 )
 from geo_diloco.node.startup.join import JoinContext
+from geo_diloco.planning.recipes.presets import demo_manifest
 from geo_diloco.protocol.ballots import Elector
 from geo_diloco.protocol.messages import EntryHeader, Found
 from geo_diloco.runtime.discovery.contacts import Contacts, read_contacts, write_contacts
@@ -41,7 +42,6 @@ from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.runtime.wire.signed import Signed, seal_entry
 from geo_diloco.runtime.wire.urls import address_from_url
-from geo_diloco.training.planning.presets import demo_manifest
 from tests.support.node.directories import UnreachableDirectory
 from tests.support.runtime.samples import BOOT, D1, PEER, RememberingPort, served
 

@@ -22,6 +22,7 @@ from geo_diloco.node.startup.contacts import ContactBook
 from geo_diloco.node.startup.download import should_resume
 from geo_diloco.node.startup.join import JoinContext, _catch_up_from, joined_blobs, reusable_blobs
 from geo_diloco.numerics.fragments import bytes_from_vector, fragment_digest, layout_from_module
+from geo_diloco.planning.recipes.presets import demo_manifest
 from geo_diloco.protocol.ballots import Elector
 from geo_diloco.protocol.messages import BlobRef, Found, FragmentHead, Open, Snapshot
 from geo_diloco.runtime.net.client import make_session
@@ -34,7 +35,6 @@ from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.runtime.wire.proof import Authority, read_proof
 from geo_diloco.runtime.wire.signed import seal_snapshot
 from geo_diloco.runtime.wire.urls import address_from_url
-from geo_diloco.training.planning.presets import demo_manifest
 from tests.support.node.directories import UnreachableDirectory
 from tests.support.runtime.samples import RUN, Served, served
 from tests.support.runtime.signed_chain import BOOTS, FOUNDER, SECOND, THIRD, Chain

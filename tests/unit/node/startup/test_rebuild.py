@@ -8,12 +8,12 @@ from unittest.mock import Mock
 import pytest
 
 from geo_diloco.manifest import LoraSpec, ModelSpec, RunManifest, SyncSpec
+from geo_diloco.models.builder import initial_trainable, run_layout
 from geo_diloco.node.startup import rebuild
 from geo_diloco.node.startup.rebuild import store_initial_fragments
 from geo_diloco.numerics.fragments import bytes_from_vector, fragment_digest, gather
+from geo_diloco.planning.recipes.presets import demo_model_config
 from geo_diloco.runtime.storage.store import BlobStore
-from geo_diloco.training.models.builder import initial_trainable, run_layout
-from geo_diloco.training.planning.presets import demo_model_config
 
 SEEDED = ModelSpec(config=demo_model_config())
 

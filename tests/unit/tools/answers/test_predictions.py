@@ -6,9 +6,9 @@ import json
 import pytest
 
 from geo_diloco.errors import ConfigError
+from geo_diloco.models.batches import Completion
 from geo_diloco.tools.answers.evaluation import AnswerTotals, Prediction
 from geo_diloco.tools.answers.predictions import prediction_writer
-from geo_diloco.training.models.batches import Completion
 
 GUARDED = ["=1+1", " =A1", "+A1", "-A1", "@SUM(A1)", "\t=1", "007", "1/2", "1e5", "2.50", "1234567890123456"]
 PLAIN = ["-5", "3", "2.5", 'a "b",\n=c', "Tromsø\u2028潮"]

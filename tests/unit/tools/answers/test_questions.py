@@ -2,11 +2,11 @@
 
 import pytest
 
+from geo_diloco.data.chat.prompting import Prompting
 from geo_diloco.errors import DataError
 from geo_diloco.manifest import RowSpec
+from geo_diloco.planning.request import RunRequest
 from geo_diloco.tools.answers.questions import QuestionFile
-from geo_diloco.tools.planning.request import RunRequest
-from geo_diloco.training.chat.prompting import Prompting
 from tests.support.chats import turns, write_chats
 
 STATED = Prompting(rows=(RowSpec(prompt="Topic of: {text}", answer="{topic}", system="Sort."),))

@@ -9,7 +9,7 @@ import torch
 from transformers import AutoModelForCausalLM
 
 from geo_diloco.errors import DataError
-from geo_diloco.training.evaluation import text as measuring
+from geo_diloco.learner.evaluation import text as measuring
 from tests.support.model_folders import save_folder, tiny_model, tiny_tokenizer
 from tests.support.small_run import command
 

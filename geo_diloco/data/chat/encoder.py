@@ -1,0 +1,150 @@
+"""Render, tokenise and pack conversations."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from geo_diloco.data.chat.packing import START, TOKEN, TRAINED, pack
+from geo_diloco.data.chat.sandbox import Renderer
+from geo_diloco.data.chunks import record_hash
+from geo_diloco.data.sources import Conversation, CorpusRecord
+from geo_diloco.data.tokenizer import BATCH_CHARACTERS, Encoder
+from geo_diloco.errors import DataError
+from geo_diloco.manifest import DataSpec
+
+CONVERSATION_BYTES_MAX = 4 << 20
+TOKEN_CHARACTERS_MAX = 32
+"""Text beyond this many characters for each token of a sequence is cut before it is tokenised."""
+REASONS = {
+    "no_answer": "no answer to train on",
+    "too_long": "no answer within the sequence length",
+    "too_large": f"over {CONVERSATION_BYTES_MAX >> 20} MiB",
+    "tool_calls": "the chat template leaves out tool calls",
+    "tools": "the chat template leaves out the list of tools",
+    "reasoning": "the chat template leaves out the reasoning",
+    "inline_reasoning": "the chat template leaves out the text in <think>",
+    "template": "refused by the chat template",
+}
+"""Why conversations are skipped, by code."""
+
+Example = NDArray[np.uint32]
+"""Token ids with the flags of `packing`."""
+
+
+@dataclass
+class Skipped:
+    """Conversations that gave no example."""
+
+    counts: Counter[str] = field(default_factory=Counter)
+    details: dict[str, str] = field(default_factory=dict)
+    """The template's first message for a code."""
+
+    def add(self, code: str, detail: str = "") -> None:
+        self.counts[code] += 1
+        if detail:
+            self.details.setdefault(code, detail)
+
+
+def cut(examples: Iterable[Example], length: int) -> list[Example]:
+    """Shorten examples to `length` tokens, and drop those that are left without a label."""
+    return [each[:length] for each in examples if (each[:length] & TRAINED).any()]
+
+
+class ChatEncoder(Encoder):
+    """The encoder of a chat run. Plain text is cut into sequences as in other runs, and all of it is trained on."""
+
+    def __init__(
+        self, tokenizer: Any, templates: Mapping[str, str], spec: DataSpec, *, vocabulary: int | None = None
+    ) -> None:
+        super().__init__(tokenizer, vocabulary=vocabulary, bos=bool(spec.bos))
+        assert spec.chat is not None
+        if not tokenizer.is_fast:
+            raise DataError("chat data needs a tokenizer with a tokenizer.json; set data.tokenizer to one that has it")
+        self._chat, self._length = spec.chat, spec.sequence_length
+        self._special = {index for index, token in tokenizer.added_tokens_decoder.items() if token.special}
+        self._renderer = Renderer(templates, tokenizer.special_tokens_map, spec.chat.revision)
+
+    def close(self) -> None:
+        super().close()
+        self._renderer.close()
+
+    @property
+    def end_of_turn(self) -> int | None:
+        """The special token that ends an answer."""
+        tokens = self._tokenizer(self._renderer.ending, add_special_tokens=False)["input_ids"]
+        return next((token for token in tokens if token in self._special), None)
+
+    def encode(self, records: Iterable[CorpusRecord], *, narrow: bool = False) -> NDArray[Any]:
+        """Return the packed rows of conversations, flattened, or else the tokens of text."""
+        records = list(records)
+        conversations = [each.content for each in records if isinstance(each.content, Conversation)]
+        if not conversations:
+            return super().encode(records)
+        conversations.sort(key=record_hash)  # a shuffle that does not depend on the file's format
+        return self.pack(cut(self.examples(conversations, self._length, Skipped()), self._length)).reshape(-1)
+
+    def pack(self, examples: Sequence[Example]) -> NDArray[np.uint32]:
+        pad = self._end[0] if self._end else 0
+        return pack(examples, self._length, pad=pad, together=bool(self._chat.packing))
+
+    def sequences(self, tokens: NDArray[Any], length: int, *, from_end: bool = False) -> NDArray[Any]:
+        if len(tokens) and tokens[0] & START:
+            return tokens.reshape(-1, length)
+        rows = super().sequences(tokens, length, from_end=from_end).astype(np.uint32) | TRAINED
+        rows[:, 0] ^= TRAINED | START
+        if len(rows) or len(tokens) < 2:
+            return rows
+        example = (tokens | TRAINED).astype(np.uint32)  # less than a sequence of text is padded, not lost
+        example[0] ^= TRAINED | START
+        return self.pack([example])
+
+    def examples(self, conversations: Sequence[bytes], length: int, skipped: Skipped) -> Iterator[Example]:
+        """Yield the example of each usable conversation. One with over `length` tokens may be incomplete."""
+        for batch in _batches(conversations, skipped):
+            results = []
+            for result in self._renderer.render(batch):
+                if "skipped" in result:
+                    skipped.add(result["skipped"], result["detail"])
+                elif not result["spans"] and self._chat.train_on == "assistant":
+                    skipped.add("no_answer")
+                else:
+                    results.append(result)
+            limit = TOKEN_CHARACTERS_MAX * (length + 1)
+            texts = [each["text"][:limit].encode("utf-8", "replace").decode() for each in results]
+            for result, encoding in zip(results, self._tokenise(texts, offsets=True), strict=True):
+                yield self._labelled(encoding, result["spans"])
+
+    def _labelled(self, encoding: Any, spans: list[list[int]]) -> Example:
+        tokens = np.array(encoding.ids, np.uint32)
+        self._check_vocabulary(tokens)
+        starts, stops = np.array(encoding.offsets, np.int64).reshape(-1, 2).T
+        is_trained = np.full(len(tokens), self._chat.train_on == "all")
+        for start, stop in spans:
+            first, last = np.searchsorted(stops, start, side="right"), np.searchsorted(starts, stop)
+            has_end = not self._special.isdisjoint(tokens[max(first, last - 3) : last].tolist())
+            # Some templates leave the end of a turn outside their markers, or let the next role's token end it.
+            takes_next = not has_end and last < len(tokens) and int(tokens[last]) in self._special
+            is_trained[first : last + takes_next] = True
+        tokens[is_trained] |= TRAINED
+        tokens[:1] = tokens[:1] & TOKEN | START  # the first token has nothing to be predicted from
+        return tokens
+
+
+def _batches(conversations: Sequence[bytes], skipped: Skipped) -> Iterator[list[bytes]]:
+    batch: list[bytes] = []
+    size = 0
+    for conversation in conversations:
+        if len(conversation) > CONVERSATION_BYTES_MAX:
+            skipped.add("too_large")
+            continue
+        batch.append(conversation)
+        if (size := size + len(conversation)) >= BATCH_CHARACTERS:
+            yield batch
+            batch, size = [], 0
+    yield batch

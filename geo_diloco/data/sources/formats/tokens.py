@@ -1,0 +1,158 @@
+"""Token shards: .npy, llm.c, Megatron (.bin with .idx) and bare arrays as nanoGPT writes them. Positions are tokens."""
+
+from __future__ import annotations
+
+import io
+import math
+import re
+import struct
+from functools import partial
+from typing import IO, Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from geo_diloco.data.sources.context import Context
+from geo_diloco.data.sources.files import CorpusRecord, DataFile
+from geo_diloco.data.sources.formats import Scan
+from geo_diloco.data.sources.streams import FormatError, Opener
+
+RECORD_TOKENS = 256
+_ID_LIMIT = 1 << 20
+"""An upper bound on token ids, larger than any vocabulary in use."""
+_LLMC_DTYPES = {struct.pack("<2i", 20240520, 1): "<u2", struct.pack("<2i", 20240801, 7): "<u4"}
+_LLMC_HEADER_BYTES = 1024
+_MEGATRON_HEADER = struct.Struct("<9sQBQQ")
+_MEGATRON_DTYPES = {1: "u1", 2: "i1", 3: "<i2", 4: "<i4", 5: "<i8", 8: "<u2"}
+_SET_DTYPE = 'set data.token_dtype to "uint16" or "uint32"'
+
+_Layout = tuple[np.dtype[Any], int, int | None]
+"""Element type, header bytes, and the number of tokens if the file states it."""
+
+
+def scan(opener: Opener, file: DataFile, start: int) -> Scan:
+    dtype = np.dtype(file.dtype)
+
+    def parse(at: int, data: bytes) -> CorpusRecord:
+        return CorpusRecord(_checked_ids(data, dtype, at).astype(np.uint32), False)
+
+    position = -(-start // RECORD_TOKENS) * RECORD_TOKENS
+    with opener.open(file, file.offset + position * dtype.itemsize) as stream:
+        while data := stream.read(RECORD_TOKENS * dtype.itemsize):
+            yield position, partial(parse, position, data)
+            position += RECORD_TOKENS
+
+
+def read_ids(stream: IO[bytes], file: DataFile, start: int, stop: int) -> NDArray[Any]:
+    """Return the ids of all records that `scan` gives in [start, stop), with one read."""
+    dtype = np.dtype(file.dtype)
+    first = start + -start % RECORD_TOKENS
+    count = max(0, min(stop + -stop % RECORD_TOKENS, file.extent) - first)
+    stream.seek(file.offset + first * dtype.itemsize)
+    data = stream.read(count * dtype.itemsize)
+    if len(data) < count * dtype.itemsize:
+        raise EOFError("it has become shorter")
+    return _checked_ids(data, dtype, first)
+
+
+def _checked_ids(data: bytes, dtype: np.dtype[Any], at: int) -> NDArray[Any]:
+    ids = np.frombuffer(data, dtype)
+    may_be_invalid = len(ids) and (dtype.kind == "i" or dtype.itemsize > 2)
+    if may_be_invalid and not 0 <= int(ids.min()) <= int(ids.max()) < 1 << 31:
+        raise FormatError(f"a negative or oversized id follows token {at}; use a file of input ids, not of labels")
+    return ids
+
+
+def probe(context: Context, file: DataFile) -> DataFile:
+    head = context.opener.head(file, 1 << 15)
+    dtype, offset, count = _npy(head) or _llmc(file, head) or _megatron(context, file) or _bare(context, file, head)
+    stored = file.extent - offset
+    count = stored // dtype.itemsize if count is None else count
+    if file.compression is None and stored != count * dtype.itemsize:
+        raise FormatError(f"{stored:,} bytes do not hold {count:,} tokens of {dtype.name}; download or write it again")
+    largest = int(_view(head[offset:], dtype.str).max(initial=0))
+    if context.vocabulary is not None and largest >= context.vocabulary:
+        raise FormatError(
+            f"token id {largest} (read as {dtype.name}) is outside the model's vocabulary of {context.vocabulary}; "
+            "choose a model with a larger vocab_size, tokenise the corpus with the model's tokenizer, or check "
+            "data.token_dtype"
+        )
+    return file.replace(dtype=dtype.str, offset=offset, extent=count, weight=4 * count)
+
+
+def _view(data: bytes, dtype: str) -> Any:
+    return np.frombuffer(data, dtype, len(data) // np.dtype(dtype).itemsize)
+
+
+def _npy(head: bytes) -> _Layout | None:
+    if not head.startswith(b"\x93NUMPY"):
+        return None  # Dolma's .npy files have no header
+    stream, npy = io.BytesIO(head), np.lib.format
+    read_header = npy.read_array_header_1_0 if npy.read_magic(stream) == (1, 0) else npy.read_array_header_2_0
+    try:
+        shape, fortran, dtype = read_header(stream)
+    except Exception as error:  # NumPy parses the header as Python source and lets the parser's errors through
+        raise FormatError("the .npy header is damaged; download or write the file again") from error
+    if dtype.kind not in "iu":
+        raise FormatError(f"an array of {dtype.name}, not of token ids; save integers or remove it from the corpus")
+    if fortran:
+        raise FormatError("the array is stored column by column; save numpy.ascontiguousarray(tokens) instead")
+    return dtype, stream.tell(), math.prod(shape)
+
+
+def _llmc(file: DataFile, head: bytes) -> _Layout | None:
+    if head[:8] not in _LLMC_DTYPES:
+        return None
+    count = int.from_bytes(head[8:12], "little")
+    wide = file.extent - _LLMC_HEADER_BYTES == 4 * count  # some forks write uint32 under the first magic number
+    return np.dtype("<u4" if wide else _LLMC_DTYPES[head[:8]]), _LLMC_HEADER_BYTES, count
+
+
+def _megatron(context: Context, file: DataFile) -> _Layout | None:
+    name, found = re.subn(
+        r"\.(bin|BIN)(\.\w+)?$", lambda m: ".idx" if m[1] == "bin" else ".IDX", file.member or file.name
+    )
+    if not found:
+        return None
+    try:
+        index = context.opener.archive(file).open(name) if file.member else context.opener.location.open(name)
+    except (FileNotFoundError, PermissionError, KeyError):  # object stores answer 403 for a missing key
+        return None
+    with index:
+        magic, version, code, sequences, _ = _MEGATRON_HEADER.unpack(
+            index.read(_MEGATRON_HEADER.size).ljust(_MEGATRON_HEADER.size)
+        )
+        if magic != b"MMIDIDX\0\0":
+            return None
+        if version != 1 or code not in _MEGATRON_DTYPES or not 0 < sequences < 1 << 40:
+            raise FormatError(f"{name} is not a Megatron index (version 1) of integer tokens; write it again")
+        dtype = np.dtype(_MEGATRON_DTYPES[code])
+        index.seek(_MEGATRON_HEADER.size + 4 * sequences - 4)
+        last_length = int.from_bytes(index.read(4), "little")
+        index.seek(_MEGATRON_HEADER.size + 12 * sequences - 8)
+        return dtype, 0, int.from_bytes(index.read(8), "little") // dtype.itemsize + last_length
+
+
+def _bare(context: Context, file: DataFile, head: bytes) -> _Layout:
+    given, evident = context.spec.token_dtype, _evident_dtype(head)
+    if given is not None and evident not in (None, given):
+        remedy = "remove it" if evident == "uint64" else f'set it to "{evident}"'
+        raise FormatError(f"data.token_dtype is {given}, but the values are those of {evident}; {remedy}")
+    if given is None:
+        if evident is None:
+            raise FormatError(f"no header, and the values do not show the token width; {_SET_DTYPE}")
+        if evident == "uint16" and (context.vocabulary or 0) > 1 << 16:
+            raise FormatError(
+                f"another tokenizer probably wrote this file: its ids have 16 bits, and the model has "
+                f"{context.vocabulary:,} tokens; use a model with that tokenizer, or tokenise the corpus again. To "
+                'train on these ids all the same, confirm them with data.token_dtype = "uint16"'
+            )
+        context.notes.add(file.path, f"no header, read as {evident} tokens (see data.token_dtype)")
+    return np.dtype(given or evident).newbyteorder("<"), 0, None
+
+
+def _evident_dtype(head: bytes) -> str | None:
+    """Infer the token width. Ids read too wide are far too large; read too narrow, every second one is near zero."""
+    if len(head) < 64 or int(_view(head, "<u2").max()) < 16 or not re.search(rb"[\x00-\x08]", head):
+        return None  # too few or too small to tell, or plain text
+    return next(name for name in ("uint64", "uint32", "uint16") if int(_view(head, name).max()) < _ID_LIMIT)

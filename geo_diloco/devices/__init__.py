@@ -1,0 +1,1 @@
+"""The device that a model is on: its abilities, its memory, and copies to and from it."""

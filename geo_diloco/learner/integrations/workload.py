@@ -1,0 +1,94 @@
+"""Share the training that a script would do alone among the learners of its run."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from fractions import Fraction
+
+import torch
+
+from geo_diloco.common.description import Description
+from geo_diloco.learner.integrations.fingerprint import describe_data
+from geo_diloco.learner.integrations.rows import TakeRows
+from geo_diloco.learner.step import Learner
+from geo_diloco.manifest import ScriptSpec
+
+MILESTONES_MIN = 5
+"""A learner of a large fleet may never complete an epoch, so it also evaluates after each such part of the run."""
+UNDIVIDED = (
+    "the run cannot divide a stream or a custom sampler's rows, so learners may train on the same ones; use a data set "
+    "with a length and the default sampler, or give each machine its own part"
+)
+
+
+@dataclass(frozen=True)
+class ScriptPeer:
+    """What the callbacks of a script run need of their peer."""
+
+    make_learner: Callable[..., Learner]
+    script: ScriptSpec
+    take_rows: TakeRows
+    state: Callable[[Description], None]
+    device: torch.device
+
+
+class SharedWorkload:
+    """Counts a trainer's steps in samples, and maps the run's progress onto the script's own length."""
+
+    def __init__(self, learner: Learner, script: ScriptSpec, *, rows: int, step_samples: Fraction, steps: int) -> None:
+        """`rows` is the size of the data set, and `steps` the script's optimizer steps. Each is 0 if unknown."""
+        self._learner = learner
+        learner._counts_all_ranks = True
+        self._step_samples = step_samples
+        self._pending = Fraction(0)
+        own_samples = _nearest(steps * step_samples)
+        self._budget = script.epochs * rows or float(steps * step_samples)
+        self._milestones = max(MILESTONES_MIN, self._budget // rows if rows else 0)
+        self._merged = learner.progress
+        self._progress = learner.progress
+        self._milestone = int(self.progress * self._milestones)
+        self._declared = {"rows": rows, "samples": own_samples}
+        torch.seed()  # with the script's seed, all learners would sample and drop out alike
+
+    def declare(self, steps_per_report: int = 1) -> None:
+        self._learner._declare_workload(**self._declared, step_samples=_nearest(steps_per_report * self._step_samples))
+
+    def description(self, dataset: object, indices: Sequence[int] | None) -> Description:
+        """Return what learners compare of their data. Rows that the run does not divide are meant to differ."""
+        return describe_data(dataset, indices, self._declared["samples"]) if indices is not None else {}
+
+    @property
+    def progress(self) -> float:
+        """The completed fraction of the run. It goes back only if the run's own does, as after an extension."""
+        merged = self._learner.progress
+        self._progress = merged if merged < self._merged else max(merged, self._progress)
+        self._merged = merged
+        return self._progress
+
+    def count_step(self) -> None:
+        """Merges lag by an interval, so spread the rest of the run over the steps that this learner has left."""
+        limit = self._learner._token_limit
+        progress = self.progress
+        if limit is None:
+            self._progress = min(1.0, progress + float(self._step_samples / self._budget)) if self._budget else progress
+        elif (left := limit - self._learner.num_tokens - self._pending) > 0:
+            self._progress = progress + (1 - progress) * min(1.0, float(self._step_samples / left))
+        self._pending += self._step_samples
+
+    def take_samples(self) -> int:
+        """Return the samples since the last call. A fraction is carried to the next."""
+        samples = max(1, _nearest(self._pending))
+        self._pending -= samples
+        return samples
+
+    def passed_milestone(self) -> bool:
+        previous = self._milestone
+        self._milestone = int(self.progress * self._milestones)
+        return self._milestone > previous
+
+
+def _nearest(value: Fraction) -> int:
+    """Round halves up, so that the rounded steps add up to the rounded total."""
+    return math.floor(value + Fraction(1, 2))

@@ -1,0 +1,1 @@
+"""The built-in training loop of `geo-diloco join`: its optimizer, micro-batches and precision."""

@@ -1,0 +1,128 @@
+"""Complete a manifest's data settings from its files and tokenizer. `init`, `preview` and `start` share these steps."""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Callable, Sequence
+from contextlib import closing, suppress
+from dataclasses import replace
+from pathlib import Path
+
+from torch import nn
+
+from geo_diloco.common.confinement import LentFolder
+from geo_diloco.data.chat.encoder import ChatEncoder
+from geo_diloco.data.chat.template import install_template, read_templates
+from geo_diloco.data.index import FileList
+from geo_diloco.data.sources import Corpus, DataFile, Location, discover, is_remote
+from geo_diloco.data.sources.advice import DataAdvice
+from geo_diloco.data.sources.context import Released
+from geo_diloco.data.tokenizer import Encoder, load_encoder
+from geo_diloco.data.tokenizer_files import load_tokenizer
+from geo_diloco.errors import DataError, ModelError
+from geo_diloco.manifest import CHAT_REVISION, ChatSpec, DataSpec, RunManifest
+from geo_diloco.models.builder import GENERATION_CONFIG, shared_skeleton, vocabulary_of
+from geo_diloco.models.isolation import is_recurrent, isolates, may_isolate
+
+Note = Callable[[str], None]
+
+
+def list_files(
+    source: str,
+    part: DataSpec,
+    manifest: RunManifest,
+    note: Note,
+    *,
+    released: Released | None = None,
+    advice: DataAdvice | None = None,
+    lent: LentFolder | None = None,
+) -> FileList:
+    """List the files of a source that the user chose, and report what is left out or inferred."""
+    vocabulary = vocabulary_of(manifest.model)
+    corpus = discover(Location(source, lent=lent), part, vocabulary=vocabulary, released=released, advice=advice)
+    for line in corpus.notes:
+        note(line)
+    files = FileList.of(corpus)
+    if part.test_source is None:
+        return files
+    if manifest.data.mix or is_remote(source) or is_remote(part.test_source):
+        raise DataError(
+            "a test file of its own needs a single local source of training data",
+            remedy="leave it out, and put it into a source's folder under a name such as test.jsonl",
+        )
+    described = replace(part, source=part.test_source, rows=part.rows or files.descriptions())
+    completes_log = advice is not None and any(each.answer_if for each in part.rows)
+    test = discover(
+        Location(part.test_source), described, vocabulary=vocabulary, advice=advice if completes_log else None
+    )
+    for line in (*test.notes, f"{Path(part.test_source).name}: the held-out loss is measured on these rows"):
+        note(line)
+    return _with_test_files(files, test)
+
+
+def _with_test_files(files: FileList, test: Corpus) -> FileList:
+    """Hold out the test files in place of any others, and name all files below the folder that holds both."""
+    if any(each.is_chat != files.is_chat for each in test.train):
+        kind = "conversations" if files.is_chat else "plain text"
+        raise DataError(f"{test.root}: the test data must be {kind}, as the training data is; give it the same form")
+    try:
+        root = os.path.commonpath([os.path.abspath(files.root), os.path.abspath(test.root)])
+    except ValueError as error:
+        raise DataError("the test data is on another drive than the training data; move it there") from error
+
+    def below_root(folder: str, members: Sequence[DataFile]) -> list[DataFile]:
+        return [each.replace(name=Path(os.path.relpath(Path(folder, each.name), root)).as_posix()) for each in members]
+
+    heldout = below_root(test.root, [*test.train, *test.heldout])
+    return FileList(root=root, train=below_root(files.root, files.train), heldout=heldout)
+
+
+def prepare_chat(manifest: RunManifest, assets: Path, note: Note, model: nn.Module | None = None) -> RunManifest:
+    """Store the chat template in `assets`, and decide on packing: by a test of `model`, or else by its architecture."""
+    data, chat = manifest.data, manifest.data.chat or ChatSpec()
+    if data.tokenizer == "bytes":
+        raise DataError(
+            "instruction data needs a model with a tokenizer; name one with `init --model`, or set data.tokenizer"
+        )
+    if manifest.sync.lockstep:
+        raise DataError("instruction data can't be trained on in lockstep; remove sync.lockstep")
+    folder = assets / "tokenizer"
+    template = install_template(chat.template, folder, load_tokenizer(folder), note)
+    packing = chat.packing
+    if packing is not False and model is not None:
+        packing = isolates(model)
+    elif packing is None:
+        packing = manifest.model.factory is None and may_isolate(shared_skeleton(manifest.model))
+    elif packing and manifest.model.factory is None:
+        packing = not is_recurrent(shared_skeleton(manifest.model))
+    if chat.packing and not packing:
+        raise ModelError("this model lets packed examples attend to each other; set data.chat.packing = false")
+    if chat.packing is None and not packing:
+        note("this model can't keep packed examples apart, so each is padded to a sequence of its own")
+    chat = replace(chat, template=template, packing=packing, revision=CHAT_REVISION)
+    manifest = replace(manifest, data=replace(data, chat=chat))
+    with closing(ChatEncoder(load_tokenizer(folder), read_templates(folder), manifest.data)) as encoder:
+        _stop_generation_at(encoder.end_of_turn, assets / GENERATION_CONFIG)
+    return manifest
+
+
+def _stop_generation_at(token: int | None, path: Path) -> None:
+    """Add the template's end-of-turn token to the generation config's stop tokens. Base models often lack it."""
+    with suppress(FileNotFoundError):
+        config = json.loads(path.read_bytes())
+        known = config.get("eos_token_id")
+        known = known if isinstance(known, list) else [] if known is None else [known]
+        if token is not None and token not in known:
+            path.write_text(json.dumps(config | {"eos_token_id": [*known, token]}, indent=2) + "\n", "utf-8")
+
+
+def run_encoder(manifest: RunManifest, assets: Path | None) -> Encoder:
+    """Return the encoder of a run. A chat run always has `assets`. The caller closes it."""
+    spec, vocabulary = manifest.data, vocabulary_of(manifest.model)
+    if spec.chat is None:
+        return load_encoder(spec, assets, vocabulary)
+    if assets is None:
+        raise DataError("this chat run has no tokenizer among its files; tell the run's owner")
+    folder = assets / "tokenizer"
+    return ChatEncoder(load_tokenizer(folder), read_templates(folder), spec, vocabulary=vocabulary)

@@ -1,0 +1,78 @@
+"""Read the settings of the run that a new one begins from, and compare the two."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterator
+from dataclasses import asdict, replace
+from typing import Any
+
+from geo_diloco.common.observability import printable
+from geo_diloco.manifest import RunManifest
+from geo_diloco.node.folder.finished import whole_ledger
+from geo_diloco.node.folder.rundir import RunDir, read_manifest
+from geo_diloco.planning.request import RunRequest
+from geo_diloco.protocol.amendments import rules_at
+from geo_diloco.protocol.learner.uplink import codec_text
+from geo_diloco.runtime.storage.chain import read_log, winning_chain
+
+_COMPARED_SECTIONS = ("inner", "sync", "outer", "stop", "evaluation")
+
+
+def amended_manifest(folder: RunDir, note: Callable[[str], None]) -> RunManifest:
+    """Return a run's manifest with the owner's amendments, and without the plan for its fleet."""
+    manifest = read_manifest(folder)
+    chain = winning_chain(read_log(folder.chain)) if folder.chain.exists() else []
+    ledger = whole_ledger(manifest.run_id(), folder, chain) if chain else None
+    if ledger is None:
+        note("this folder does not have the earlier run's amendments; a founder's or a standby's does")
+        return manifest
+    rules = rules_at(manifest.rules(), ledger.amended)
+    sections = {name: getattr(rules, name) for name in (*_COMPARED_SECTIONS, "adaptive", "codec_up", "codec_down")}
+    if rules.data.exclude:
+        files = printable(", ".join(rules.data.exclude))
+        note(f"the earlier run left out {files}; `amend --set exclude=FILE` does so in this one")
+    sources = zip(manifest.data.mix, rules.data.weights, strict=True)
+    mix = tuple(replace(each, weight=weight) for each, weight in sources)
+    data = replace(manifest.data, batch_size=rules.data.batch_size, mix=mix)
+    return replace(manifest, data=data, **sections)
+
+
+def with_earlier_data(request: RunRequest, earlier: RunManifest) -> RunRequest:
+    """Give a request that names no data the sources of the earlier run."""
+    data = earlier.data
+    names_data = request.data or request.own_data or request.script
+    has_sources = not data.own and (data.mix or data.source != "stdlib")
+    if names_data or not has_sources:
+        return request
+    weights = request.weight or [each.weight for each in data.mix] or None
+    sources = [each.source for each in data.parts()]
+    return replace(request, data=sources, weight=weights, token_dtype=request.token_dtype or data.token_dtype)
+
+
+def differences(earlier: RunManifest, later: RunManifest) -> Iterator[str]:
+    """Yield a line for each setting of the training that is not the same."""
+    before = _settings(earlier)
+    for name, value in _settings(later).items():
+        if value != before[name]:
+            yield f"{name}: {_shown(before[name])} -> {_shown(value)}"
+
+
+def _settings(manifest: RunManifest) -> dict[str, Any]:
+    data = manifest.data
+    settings = {
+        "model.lora.rank": manifest.model.lora and manifest.model.lora.rank,
+        "data.sources": [each.source for each in data.parts()],
+        "data.weights": [each.weight for each in data.mix] or None,
+        "data.sequence_length": data.sequence_length,
+        "data.batch_size": data.batch_size,
+        "codec.up": codec_text(manifest.codec_up),
+        "codec.down": codec_text(manifest.codec_down),
+    }
+    for section in _COMPARED_SECTIONS:
+        settings |= {f"{section}.{name}": value for name, value in asdict(getattr(manifest, section)).items()}
+    return settings
+
+
+def _shown(value: object) -> str:
+    return "none" if value is None else json.dumps(value, ensure_ascii=False)

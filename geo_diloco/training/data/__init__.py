@@ -1,1 +1,0 @@
-"""Training data: corpus readers, shares and tokenisation."""

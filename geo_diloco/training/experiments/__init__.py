@@ -1,1 +1,0 @@
-"""Baselines and a toy model, which only the simulators and benchmarks use."""
