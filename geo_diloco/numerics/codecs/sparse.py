@@ -45,9 +45,7 @@ _BF16_BITS_MAX: Final = 0x7F7F
 _HIGH_OUTLIER: Final = 2.0
 _LOW_OUTLIER: Final = 0.25
 """The thresholds for outliers, as multiples of the mean magnitude of a block's sent values."""
-_unpack_codesACKED: Final = (
-    ((np.arange(256)[:, None] >> np.arange(0, 8, 2)) & 3).astype(np.uint8).view(np.uint32).ravel()
-)
+_UNPACKED: Final = ((np.arange(256)[:, None] >> np.arange(0, 8, 2)) & 3).astype(np.uint8).view(np.uint32).ravel()
 """A lookup table that expands a byte of four 2-bit codes into a 32-bit word with one code per byte."""
 
 
@@ -235,7 +233,7 @@ def _unpack_codes(packed: Octets, count: int) -> Octets:
         raise FrameLengthError(
             f"the frame has {len(packed)} bytes of sparse codes, but {count} values take {num_blocks(count, 4)}"
         )
-    codes: Octets = _unpack_codesACKED.take(packed).view(np.uint8)
+    codes: Octets = _UNPACKED.take(packed).view(np.uint8)
     if codes[count:].any():
         raise FrameError("the frame has a sparse code after the last value, where zero padding was expected")
     return codes[:count]
