@@ -24,7 +24,7 @@ from dataclasses import asdict, dataclass, fields, replace
 from itertools import pairwise
 from pathlib import Path
 from statistics import fmean
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from tokenizers import ByteLevelBPETokenizer
@@ -235,25 +235,47 @@ def seconds_alone(loss: float, alone: dict[float, float]) -> float | None:
     return None
 
 
-def table(path: Path) -> list[str]:
+class Outcome(NamedTuple):
+    """The runs of one arm."""
+
+    losses: list[float]
+    """By seed."""
+    seconds: float
+    worth: float | None
+
+    @property
+    def loss(self) -> float:
+        return fmean(self.losses)
+
+
+def outcomes(path: Path) -> dict[Arm, Outcome]:
     """One machine's loss at each budget is that of its best rate, in the mean of the arm's seeds."""
     runs: dict[Arm, dict[int, dict[str, Any]]] = defaultdict(dict)
     for row in map(json.loads, path.read_text().splitlines()):
         runs[Arm(**row["arm"])][row["seed"]] = row
-    lines = ["| Arm | Loss, by seed | Mean | Seconds | Worth |", "|---|---|--:|--:|--:|"]
-    for arm, rows in sorted(runs.items(), key=lambda each: (each[0].model, each[0].sites, each[0].machines)):
+    found = {}
+    for arm, rows in runs.items():
         alone: dict[float, float] = defaultdict(lambda: math.inf)
         for other, others in runs.items():
             if other.ranks == [1] and other.model == arm.model and others.keys() >= rows.keys():
                 seconds = other.steps * STEP_MS / 1000
                 alone[seconds] = min(alone[seconds], fmean(others[seed]["loss"] for seed in rows))
-        loss = fmean(row["loss"] for row in rows.values())
+        losses = [rows[seed]["loss"] for seed in sorted(rows)]
         seconds = fmean(row["seconds"] for row in rows.values())
-        needed = None if arm.sites or arm.machines == 1 else seconds_alone(loss, alone)
+        needed = None if arm.sites or arm.machines == 1 else seconds_alone(fmean(losses), alone)
+        found[arm] = Outcome(losses, seconds, None if needed is None else needed / seconds)
+    return found
+
+
+def table(path: Path) -> list[str]:
+    lines = ["| Arm | Loss, by seed | Mean | Seconds | Times as fast |", "|---|---|--:|--:|--:|"]
+    found = outcomes(path)
+    for arm in sorted(found, key=lambda arm: (arm.model, arm.sites, arm.machines, arm.links, arm.budget)):
+        outcome = found[arm]
         name = ",".join(f"{key}={value}" for key, value in asdict(arm).items() if value != getattr(Arm, key))
-        losses = ", ".join(f"{rows[seed]['loss']:.3f}" for seed in sorted(rows))
-        worth = "" if needed is None else f"{needed / seconds:.1f}"
-        lines.append(f"| `{name or 'machines=1'}` | {losses} | {loss:.3f} | {seconds:,.0f} | {worth} |")
+        losses = ", ".join(f"{loss:.3f}" for loss in outcome.losses)
+        worth = "" if outcome.worth is None else f"{outcome.worth:.1f}"
+        lines.append(f"| `{name or 'machines=1'}` | {losses} | {outcome.loss:.3f} | {outcome.seconds:,.0f} | {worth} |")
     return lines
 
 
