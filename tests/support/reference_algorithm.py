@@ -30,7 +30,7 @@ ROWS = (8, 16, 24)
 """The batch sizes of the three learners, which weigh 1, 4 and 9. Each size is also the seed of that learner's data."""
 SWEEPS = 5
 SEED = 11
-ROUNDING = 1e-4
+ROUNDING = 1e-5
 """The largest `distance` that counts as equal."""
 
 
@@ -56,7 +56,7 @@ class HookedNextByte(reference.NextByte):
         return self(batch)
 
     def heldout_loss(self):
-        return float(self(reference.HELD_OUT[:16]))
+        return self(reference.HELD_OUT[:16]).item()
 
     def batches(self, spec, **position):
         return SimpleNamespace(next_batch=batches(spec.batch_size).__next__, cursor=0)
