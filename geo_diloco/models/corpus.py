@@ -49,7 +49,7 @@ def list_files(
     if manifest.data.mix or is_remote(source) or is_remote(part.test_source):
         raise DataError(
             "a test file of its own needs a single local source of training data",
-            remedy="leave it out, and put it into a source's folder under a name such as test.jsonl",
+            remedy="leave it out, and put it into a source's folder under a name such as validation.jsonl",
         )
     described = replace(part, source=part.test_source, rows=part.rows or files.descriptions())
     completes_log = advice is not None and any(each.answer_if for each in part.rows)
