@@ -14,6 +14,8 @@ PARAMETERS_MAX = 2_000_000
 LEARNERS_MAX = 32
 MERGES_MIN = 20
 """The limits of the runs against which the estimate was checked."""
+VOLUNTEER_SHARE = 0.85
+"""What a volunteer counts for. Nobody knows how long it will stay, and short visits were measured at 0.75."""
 
 
 class Worth(NamedTuple):

@@ -11,7 +11,7 @@ from geo_diloco.planning.rules.fitting import QualityRun
 from geo_diloco.planning.rules.kinds import kind_of
 from geo_diloco.planning.rules.quality import FleetSize
 from geo_diloco.planning.rules.sharing import TOLERANCE, own_budget
-from geo_diloco.planning.rules.worth import Worth, used_share, worth_of
+from geo_diloco.planning.rules.worth import VOLUNTEER_SHARE, Worth, used_share, worth_of
 from geo_diloco.protocol.plan import FleetPlan, IntervalLimit, has_adaptive_budget
 from geo_diloco.protocol.status import LearnerStatus, PeerStatus
 
@@ -98,7 +98,8 @@ def _worth(status: PeerStatus) -> Worth | None:
     if status.plan is None or size is None or len(working) < 2 or not status.rules.is_from_scratch:
         return None
     used = used_share([(each.step_tokens, each.step_time_us / 1e6) for each in working])
-    return worth_of(status.rules, status.plan, size, learners=used * len(working), num_elements=status.num_elements)
+    learners = used * sum(VOLUNTEER_SHARE if each.is_volunteer else 1.0 for each in working)
+    return worth_of(status.rules, status.plan, size, learners=learners, num_elements=status.num_elements)
 
 
 def _step_text(rules: RunRules, plan: FleetPlan, learners: Sequence[LearnerStatus]) -> tuple[str, bool]:

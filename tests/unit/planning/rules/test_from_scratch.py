@@ -28,9 +28,13 @@ def settled(ranks, rules=None, **links):
     return fleet
 
 
+def learner_status(step_s=1, is_volunteer=False):
+    step = {"step_tokens": 1024, "step_time_us": step_s * 10**6}
+    return SimpleNamespace(peer="", connected=True, is_volunteer=is_volunteer, **step)
+
+
 def status_of(fleet, num_elements=10**6):
-    learner = SimpleNamespace(peer="", connected=True, step_tokens=1024, step_time_us=10**6)
-    learners = [learner] * len(fleet.speeds)
+    learners = [learner_status()] * len(fleet.speeds)
     return SimpleNamespace(
         plan=fleet.plan, rules=fleet.rules, learners=learners, is_limit_at_servers=False, num_elements=num_elements
     )
@@ -207,10 +211,18 @@ def test_the_status_says_what_the_fleet_is_worth():
     fields = plan_fields(status)
     assert f"The 8 learners train the model about {fields['worth']} times as fast as an average one" in fields["text"]
     assert "extrapolation" not in fields["text"]
-    status.learners[4:] = [SimpleNamespace(peer="", connected=True, step_tokens=1024, step_time_us=3 * 10**6)] * 4
+    status.learners[4:] = [learner_status(step_s=3)] * 4
     assert plan_fields(status)["worth"] < 0.9 * 8 / plan_fields(status)["token_factor"]
     status.learners = status.learners[:1]
     assert (worth_text(status), plan_fields(status)["worth"]) == ("", None)
+
+
+def test_the_worth_of_volunteers_is_within_a_quarter_whether_they_stay_or_not():
+    """In benchmarks/volunteers, short visits were worth 0.73 to 0.76 of the estimate for learners that stay."""
+    status = status_of(settled([1] * 8, rules_of(8000), **HOME))
+    staying = plan_fields(status)["worth"]
+    status.learners = [learner_status(is_volunteer=True)] * 8
+    assert 0.75 * staying < plan_fields(status)["worth"] < 1.25 * 0.73 * staying
 
 
 def test_a_run_without_an_end_has_the_worth_of_one_with_the_usual_budget():
