@@ -1,4 +1,4 @@
-"""`geo-diloco bootstrap`: host a stable entry point to the peer directory, independent of any run."""
+"""`geo-diloco relay` and `bootstrap`: host the public server through which any run is found. A relay also forwards."""
 
 from __future__ import annotations
 
@@ -60,22 +60,26 @@ def bootstrap(
         typer.Option(help=f"Limit on relayed traffic, which runs share evenly, or none. [default: {RELAY_RATE}]"),
     ] = None,
 ) -> None:
-    """Host a bootstrap: a stable address through which the peers of any run find each other."""
-    require_dht("a bootstrap")
+    """Host a bootstrap: a stable address through which the peers of any run find each other.
+
+    It is the server of `geo-diloco relay`, but forwards no traffic unless you add --relay.
+    """
     from geo_diloco.config import is_loopback, load_peer_config, split_announce, state_root
+    from geo_diloco.runtime.discovery.addresses import WILDCARD_HOSTS, DirectoryAddresses, listen_maddrs
 
     load_peer_config({"host": host, "announce": announce}, environment={})  # validate the addresses as a peer would
     announced_host, announced_port = split_announce(announce)
     if announce and not (announced_port or port):
         raise ConfigError("--port 0: --announce needs a fixed port that others can connect to; set --port")
     http_port = _checked_http_port(port, http_port, max_up, relay=relay)
+    if http_port is None or join or (host in WILDCARD_HOSTS and not announce):
+        require_dht("a bootstrap", alternative="give --http-port and --announce without --join")
     given = {"bootstraps": ",".join(join or ()), "max_up": max_up or RELAY_RATE}
     settings = load_peer_config(given, environment={}, flag_names={"bootstraps": "--join"})
 
     from geo_diloco.runtime.bootstrap.relay.secret import load_or_create_secret
     from geo_diloco.runtime.bootstrap.relay.server import RelayServer
     from geo_diloco.runtime.bootstrap.service import HttpOptions, open_bootstrap
-    from geo_diloco.runtime.discovery.addresses import DirectoryAddresses, listen_maddrs
     from geo_diloco.runtime.discovery.dht import load_library
     from geo_diloco.runtime.discovery.records import maddr_of
 
@@ -103,10 +107,10 @@ def relay(
     port: Annotated[int, typer.Option(min=1, max=65535, help="The relay's TCP port.")] = RELAY_PORT,
     as_json: Annotated[bool, typer.Option("--json", help="Print the addresses as one JSON object.")] = False,
 ) -> None:
-    """Host a relay, through which machines behind routers reach each other.
+    """Host a relay: the public server at which runs are found, and which forwards to machines behind routers.
 
-    Open its TCP port. Its DHT uses 31330, or any free port if you change --port. This is short for `bootstrap --relay
-    --host 0.0.0.0 --announce HOST`, which has more flags.
+    Open its TCP port, and if you can, port 31330 for its DHT. With another --port, the DHT takes any free one. This is
+    short for `bootstrap --relay --host 0.0.0.0 --announce HOST`, which has more flags.
     """
     from geo_diloco.config import is_loopback, state_root
 
@@ -157,7 +161,7 @@ def _print_addresses(maddrs: Sequence[str], urls: Sequence[str], relay: str, *, 
     say("bootstrap is up; start a run with")
     for url in urls:
         say(f"  geo-diloco start run.toml --bootstrap {url}")
-    if urls:
+    if urls and maddrs:
         say("or, to use only the DHT,")
     for maddr in maddrs:
         say(f"  geo-diloco start run.toml --bootstrap {maddr}")

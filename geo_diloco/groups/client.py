@@ -11,8 +11,8 @@ from typing import Any
 from geo_diloco.common.proxies import ProxyError
 from geo_diloco.errors import InviteError, RefusedError, RemoteProtocolError, TransferError
 from geo_diloco.groups.membership import MemberFolder
-from geo_diloco.node.search import all_answers, cancel_all, try_peer
-from geo_diloco.runtime.net.client import Session, fetch_status, known_relays, post_check_in
+from geo_diloco.node.search import all_answers, cancel_all, listed_over_http, try_peer
+from geo_diloco.runtime.net.client import Session, fetch_manifest, fetch_status, known_relays, post_check_in
 from geo_diloco.runtime.net.relay import RelayDownError, RelayRefusedError
 from geo_diloco.runtime.net.relay_watch import probe_relay, silence_text
 from geo_diloco.runtime.net.signing import signed_session
@@ -20,7 +20,7 @@ from geo_diloco.runtime.wire.authorization import Principal
 from geo_diloco.runtime.wire.group import Announcement, CheckIn, admission_proof
 from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.runtime.wire.status import RunStatus
-from geo_diloco.runtime.wire.urls import is_relayed, one_per_server, split_relayed, url_from_address
+from geo_diloco.runtime.wire.urls import is_relayed, one_per_server, relay_urls, split_relayed, url_from_address
 
 ANSWER_S = 8.0
 HEAD_START_S = 2.0
@@ -111,15 +111,24 @@ async def _first_answer(
 
 
 async def ask_standbys(announced: Announcement) -> list[RunStatus]:
-    """Return the statuses of those that answer."""
+    """Return the statuses of the run's servers that answer: those that the owner has named, or else those listed."""
 
-    async def status_at(address: str) -> RunStatus:
-        return RunStatus.parse(await fetch_status(session, url_from_address(address)))
+    async def status_at(url: str) -> RunStatus:
+        return RunStatus.parse(await fetch_status(session, url))
+
+    async def listed_status_at(url: str) -> RunStatus:
+        """Anybody can be listed, so this can only start a learner, which verifies the run and its end."""
+        await fetch_manifest(session, url, invite.run)
+        return (await status_at(url)).model_copy(update={"finished": False})
 
     with suppress(InviteError, RefusedError):
-        async with signed_session(Principal.of_invite(Invite.parse(announced.invite))) as session:
+        invite = Invite.parse(announced.invite)
+        async with signed_session(Principal.of_invite(invite)) as session:
             known_relays(session).contacts = lambda: (*announced.contacts, *announced.standbys)
-            standbys = one_per_server(announced.standbys)
-            found = await all_answers(standbys, lambda address: try_peer(status_at(address), ANSWER_S))
+            named = [url_from_address(each) for each in one_per_server(announced.standbys)]
+            found = await all_answers(named, lambda url: try_peer(status_at(url), ANSWER_S))
+            if not any(each.role == "syncer" for each in found.values()):
+                listed = await listed_over_http(invite.run, relay_urls(announced.contacts))
+                found |= await all_answers(listed, lambda url: try_peer(listed_status_at(url), ANSWER_S))
             return [each for each in found.values() if each.run == announced.run]
     return []

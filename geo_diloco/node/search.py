@@ -19,23 +19,23 @@ from __future__ import annotations
 import asyncio
 import tempfile
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Coroutine, Iterable, Mapping, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any, TypeVar
 
-from geo_diloco.config import default_root
+from geo_diloco.config import PeerConfig, default_root
 from geo_diloco.errors import DirectoryError, RefusedError, RemoteProtocolError, TransferError
 from geo_diloco.manifest import PeerId, RunId
-from geo_diloco.node.addresses.settings import read_ports
+from geo_diloco.node.addresses.settings import directory_addresses, read_ports, uses_dht
 from geo_diloco.node.folder.founding import default_roots
 from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.runtime.bootstrap.fallback import FallbackDirectory, PeerDirectory
-from geo_diloco.runtime.bootstrap.http_directory import HttpDirectory
-from geo_diloco.runtime.discovery.addresses import DEFAULT_HTTP_PORT, DirectoryAddresses
+from geo_diloco.runtime.bootstrap.http_directory import BootstrapClient, HttpDirectory
+from geo_diloco.runtime.discovery.addresses import DEFAULT_HTTP_PORT
 from geo_diloco.runtime.discovery.availability import has_dht, missing_dht_error
 from geo_diloco.runtime.discovery.contacts import Contacts, read_contacts
 from geo_diloco.runtime.discovery.directory import OnStatus
-from geo_diloco.runtime.discovery.records import SERVES_BLOBS, PeerRecord, maddr_of, rank_candidates, tcp_of_maddr
+from geo_diloco.runtime.discovery.records import SERVES_BLOBS, PeerRecord, rank_candidates, tcp_of_maddr
 from geo_diloco.runtime.net.client import ByteCounters, Session, fetch_proof
 from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.runtime.wire.proof import PROOF_ENTRIES_MAX, Authority, read_proof
@@ -128,25 +128,31 @@ def is_findable(invite: Invite, known: Contacts) -> bool:
     return bool(invite.contacts or known.addresses) or has_directory(invite.all_bootstraps)
 
 
+async def open_directory(
+    run: RunId, bootstraps: Sequence[str], config: PeerConfig, on_status: OnStatus, *, client_mode: bool, **options: Any
+) -> PeerDirectory:
+    """Open the directory over the DHT, or else over HTTP. `options` go to `Directory.start`. Raises DirectoryError."""
+    if has_dht() and uses_dht(config):
+        where = directory_addresses(config)
+        try:
+            return await FallbackDirectory.start(
+                initial_peers=bootstraps, addresses=where, client_mode=client_mode, on_status=on_status, **options
+            )
+        except DirectoryError as error:
+            if not (client_mode and any(map(is_bootstrap_url, bootstraps))):
+                raise
+            on_status(f"using HTTP instead of the DHT: {error}")
+    return HttpDirectory(run, bootstraps, on_status)
+
+
 @asynccontextmanager
 async def visited_directory(
     invite: Invite, known: Contacts, on_status: OnStatus = lambda status: None
 ) -> AsyncIterator[PeerDirectory]:
-    """Open the directory, over the DHT or HTTP, as a temporary client that publishes nothing."""
-    if not has_dht():
-        async with AsyncExitStack() as stack:
-            over_http = HttpDirectory(invite.run, invite.bootstrap_urls, on_status)
-            stack.push_async_callback(over_http.close)
-            await over_http.wait_readable()
-            yield over_http
-        return
+    """Open the directory as a temporary client that publishes nothing."""
     with tempfile.TemporaryDirectory(prefix="geo-diloco-visit-") as folder:
-        directory = await FallbackDirectory.start(
-            initial_peers=invite.all_bootstraps,
-            addresses=DirectoryAddresses(listen=(maddr_of("127.0.0.1", 0),)),
-            client_mode=True,
-            state_dir=Path(folder),
-            on_status=on_status,
+        directory = await open_directory(
+            invite.run, invite.all_bootstraps, PeerConfig(), on_status, client_mode=True, state_dir=Path(folder)
         )
         try:
             directory.learn(known.maddrs)
@@ -154,6 +160,17 @@ async def visited_directory(
             yield directory
         finally:
             await directory.close()
+
+
+async def listed_over_http(run: RunId, bootstraps: Sequence[str]) -> list[str]:
+    """Return the base URLs of the servers that the bootstraps list. This spares the DHT, whose import loads torch."""
+    client = BootstrapClient(bootstraps)
+    try:
+        return urls_of(directory_candidates(await client.find(run), CANDIDATES_MAX))
+    except DirectoryError:
+        return []
+    finally:
+        await client.close()
 
 
 # ---- queries

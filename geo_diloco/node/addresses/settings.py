@@ -105,6 +105,16 @@ def uses_dht(config: PeerConfig) -> bool:
     return config.dht_host != NO_HOST
 
 
+def is_dht_hidden(config: PeerConfig) -> bool:
+    """Whether a peer that others can reach keeps its DHT node to its own machine, as in a group."""
+    return is_loopback(config.dht_host) and not config.dht_announce and not is_loopback(config.announce or config.host)
+
+
+def portless_dht_host(config: PeerConfig, *, has_relay: bool) -> str:
+    """Return the `dht_host` of a group's peer. It opens no port, and without a relay there is no DHT to join."""
+    return "127.0.0.1" if has_relay and has_dht() and uses_dht(config) else NO_HOST
+
+
 def directory_addresses(config: PeerConfig) -> DirectoryAddresses:
     """Return the DHT's listening and announced addresses. A free port is chosen now if it must be announced."""
     listen, port = listen_maddrs(config.dht_host, config.dht_port)

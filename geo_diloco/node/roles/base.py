@@ -17,7 +17,6 @@ from typing import Any
 from geo_diloco.common.wording import brief_text_of
 from geo_diloco.errors import RefusedError, RunDirError
 from geo_diloco.manifest import BootId, FragmentId, PeerId
-from geo_diloco.node.addresses.settings import uses_dht
 from geo_diloco.node.context import NodeContext
 from geo_diloco.node.folder.evaluators import record_evaluators
 from geo_diloco.node.folder.rundir import disk_failure
@@ -231,7 +230,7 @@ class Node(ABC):
         self._spawn(self.meter.run(self.driver), name="activity")
         self._spawn(self.ctx.disk.run(), name="disk")
         self._spawn(self.ctx.access.watch_own(self.ctx.needed_role), name="own rights")
-        if self.ctx.may_serve and uses_dht(self.ctx.config):
+        if self.ctx.may_serve:
             self._spawn(self.locator.publish(), name="publish")
         self._spawn(self.driver.wait_closed(), name="driver")
         self._spawn(self.locator.keep_records_current(lambda: self.reconnector.connection != 0), name="peer lookup")

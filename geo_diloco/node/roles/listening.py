@@ -23,7 +23,6 @@ from geo_diloco.node.addresses.settings import (
     address_warning,
     bootstraps_of,
     dht_warning,
-    directory_addresses,
     listen_host,
     read_ports,
     transfer_context_for,
@@ -45,6 +44,7 @@ from geo_diloco.node.handlers.syncer import SyncerHandler
 from geo_diloco.node.loader.data import PeerData
 from geo_diloco.node.machine.hardware import describe_machine
 from geo_diloco.node.roles.base import Node
+from geo_diloco.node.search import open_directory
 from geo_diloco.node.services.proof import ProofCache
 from geo_diloco.node.startup.contacts import ContactBook
 from geo_diloco.node.startup.found import FounderInfo, state_digests, write_founder_info
@@ -52,9 +52,7 @@ from geo_diloco.node.startup.join import HEAD_START_S, joined_blobs
 from geo_diloco.protocol.effects import RunFinished
 from geo_diloco.protocol.events import BytesMoved, FoundRun, StopRequested
 from geo_diloco.protocol.messages import Commit, Finished
-from geo_diloco.runtime.bootstrap.fallback import FallbackDirectory, PeerDirectory
-from geo_diloco.runtime.bootstrap.http_directory import HttpDirectory
-from geo_diloco.runtime.discovery.dht import Directory
+from geo_diloco.runtime.bootstrap.fallback import PeerDirectory
 from geo_diloco.runtime.net.signing import sign_requests
 from geo_diloco.runtime.transfer.context import TransferContext
 from geo_diloco.runtime.wire.status import RunStatus
@@ -105,8 +103,6 @@ class ListeningLauncher:
             ctx.log.note("address", warning, level="warning")
         if warning := dht_warning(config, port):
             ctx.log.note("dht address", warning, level="warning")
-        if self._directory is None and not uses_dht(config):
-            self._directory = HttpDirectory(ctx.run, bootstraps_of(config), partial(ctx.log.note, "directory"))
         if self._directory is None:
             self._directory = await self._join_directory(config.dht_port or earlier.dht)
         maddrs = self._directory.visible_maddrs
@@ -128,7 +124,7 @@ class ListeningLauncher:
 
         node._spawn(when_needed(), name="download")
 
-    async def _join_directory(self, port: int) -> Directory:
+    async def _join_directory(self, port: int) -> PeerDirectory:
         """Join the directory on the previous port if possible, so that the addresses in invites stay valid."""
         try:
             return await self._start_directory(port)
@@ -137,24 +133,25 @@ class ListeningLauncher:
                 raise
         return await self._start_directory(0)
 
-    async def _start_directory(self, port: int) -> Directory:
+    async def _start_directory(self, port: int) -> PeerDirectory:
         """Start the directory client. Only a new run without a relay waits for it; others join it in the background."""
         ctx, config = self.ctx, self.ctx.config
-        where = directory_addresses(config.model_copy(update={"dht_port": port}))
-        directory = await FallbackDirectory.start(
-            initial_peers=bootstraps_of(config),
-            addresses=where,
+        directory = await open_directory(
+            ctx.run,
+            bootstraps_of(config),
+            config.model_copy(update={"dht_port": port}),
+            partial(ctx.log.note, "directory"),
+            client_mode=bool(config.relay),  # the DHT port is not relayed
             identity=ctx.identity,
             identity_path=ctx.run_dir.root / "dht.key",
-            client_mode=bool(config.relay),  # the DHT port is not relayed
             state_dir=ctx.run_dir.directory,
-            on_status=lambda status: ctx.log.note("directory", status),
         )
         try:
             directory.learn((await self._book.read()).maddrs)
+            must_wait = ctx.loaded is None and not config.relay and uses_dht(config)
             with suppress(TimeoutError):
-                async with asyncio.timeout(None if ctx.loaded is None and not config.relay else HEAD_START_S):
-                    await directory.wait_joined()
+                async with asyncio.timeout(None if must_wait else HEAD_START_S):
+                    await directory.wait_readable()
         except BaseException:
             await directory.close()
             raise

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -33,7 +34,7 @@ from geo_diloco.runtime.net.client import fetch_status
 from geo_diloco.runtime.transfer.context import TransferContext
 from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.runtime.wire.status import RunStatus
-from geo_diloco.runtime.wire.urls import server_of, url_from_address
+from geo_diloco.runtime.wire.urls import relay_urls, server_of, url_from_address
 
 PUBLISH_EVERY_S = 20.0
 LOOKUP_EVERY_S = 5.0
@@ -95,19 +96,26 @@ class PeerLocator:
         return tuple(address for _, address in (*self.by_chain(), *directory_candidates(self._records)) if address)
 
     async def look_up(self) -> Sequence[Candidate]:
-        """Return the directory's candidates, or the saved contacts if it has none, and then the given contacts."""
+        """Return the directory's candidates, or the saved contacts if it has none, and then the given contacts.
+
+        A private run always has its contacts, since strangers can fill its directory, and a group's older servers are
+        not in it.
+        """
+        is_private = self._ctx.access.is_private
         try:
             async with asyncio.timeout(LOOKUP_TIMEOUT_S):
                 if self._directory.can_find:  # otherwise `keep_records_current` rejoins it, without delaying a failover
                     await self._refresh()
-                elif isinstance(self._directory, HttpDirectory):  # only a former syncer can name the new one
-                    await self._book.read()  # or another process on this machine
-                    await self.contact_updater().refresh()
+                lists_syncer = self._directory.can_find and any("syncer" in each.roles for each in self._records)
+                if not lists_syncer and (is_private or isinstance(self._directory, HttpDirectory)):
+                    await self._book.read()  # another process on this machine may know the new syncer
+                    await self.contact_updater().refresh()  # or a former one
         except TimeoutError:
             self._ctx.log.note("directory", f"no answer within {LOOKUP_TIMEOUT_S:.0f} s", level="debug")
         if self._ctx.may_elect:
             self._report_sightings()
-        found = [*directory_or_contacts(self._records, self._book.known), *contact_candidates(self._book.given)]
+        always = self._book.known if is_private else self._book.given
+        found = [*directory_or_contacts(self._records, self._book.known), *contact_candidates(always)]
         others: dict[tuple[PeerId | None, str], Candidate] = {}
         for peer, address in found:
             if not self._is_own(address):
@@ -190,15 +198,25 @@ class PeerLocator:
         return next((peer for peer, each in (*self.by_chain(), *self.by_directory()) if each == address), None)
 
     async def publish(self) -> None:
-        """Publish this peer's record periodically and whenever its role changes. Retry while the directory is down."""
+        """Keep this peer's record in the directory. The DHT and HTTP are independent, so one can't delay the other."""
         with suppress(TimeoutError):  # check for a duplicate before overwriting its record
             async with asyncio.timeout(LOOKUP_TIMEOUT_S):
                 await self._first_lookup_done.wait()
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._keep_published(self._publish_over_http))
+            if not isinstance(self._directory, HttpDirectory):
+                group.create_task(self._keep_published(partial(self._directory.publish, self._ctx.run)))
+
+    async def _publish_over_http(self, record: PeerRecord) -> None:
+        await self._directory.http.publish(record, self._ctx.identity, relay_urls(self.relayed_addresses()))
+
+    async def _keep_published(self, publish: Callable[[PeerRecord], Awaitable[object]]) -> None:
+        """Publish the record periodically and whenever this peer's role changes. Retry while the directory is down."""
         while True:
             record = self._record()
             pause_s = PUBLISH_EVERY_S
             try:
-                await self._directory.publish(self._ctx.run, record)
+                await publish(record)
             except DirectoryError as exc:
                 self._ctx.log.note("directory", f"can't publish: {exc}", level="warning", cause=exc)
                 pause_s = PUBLISH_EVERY_S / 10

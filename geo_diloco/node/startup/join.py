@@ -35,11 +35,10 @@ from geo_diloco.errors import (
 from geo_diloco.manifest import Digest, PeerId, RunManifest, run_id_from_bytes
 from geo_diloco.node.addresses.settings import (
     bootstraps_of,
-    directory_addresses,
     http_address,
+    is_dht_hidden,
     read_ports,
     transfer_context_for,
-    uses_dht,
 )
 from geo_diloco.node.context import NEEDED_ROLES, NodeContext
 from geo_diloco.node.folder.credentials import save_credential
@@ -58,6 +57,7 @@ from geo_diloco.node.search import (
     first_answer,
     no_directory_error,
     non_mirrors,
+    open_directory,
     try_peer,
     urls_of,
 )
@@ -72,8 +72,7 @@ from geo_diloco.node.startup.scratch import map_state_if_needed
 from geo_diloco.numerics.fragments import Layout
 from geo_diloco.protocol.access import AccessRole
 from geo_diloco.protocol.messages import Snapshot
-from geo_diloco.runtime.bootstrap.fallback import FallbackDirectory, PeerDirectory
-from geo_diloco.runtime.bootstrap.http_directory import HttpDirectory
+from geo_diloco.runtime.bootstrap.fallback import PeerDirectory
 from geo_diloco.runtime.discovery.availability import has_dht
 from geo_diloco.runtime.discovery.contacts import Contacts
 from geo_diloco.runtime.discovery.records import SERVES_BLOBS, PeerRecord
@@ -227,18 +226,11 @@ async def enter(
     def on_status(status: str) -> None:
         log.note("directory", status, level="debug" if proxy else "info")
 
-    directory: PeerDirectory
-    if has_dht() and uses_dht(config):
-        directory = await FallbackDirectory.start(
-            initial_peers=bootstraps,
-            addresses=directory_addresses(config),
-            identity=identity,
-            client_mode=not serves or bool(config.relay),  # records held by volunteers would leave with them
-            state_dir=run_dir.directory,
-            on_status=on_status,
-        )
-    else:
-        directory = HttpDirectory(invite.run, bootstraps, on_status)
+    is_unreachable = bool(config.relay) or is_dht_hidden(config)
+    is_client = not serves or is_unreachable  # records held by volunteers would leave with them
+    directory = await open_directory(
+        invite.run, bootstraps, config, on_status, client_mode=is_client, identity=identity, state_dir=run_dir.directory
+    )
     book = ContactBook(
         invite.run, log, own=run_dir.contacts, given=config.contacts, invited=invite.contacts, own_address=earlier
     )
@@ -315,7 +307,8 @@ async def _find_run(join: JoinContext, stored: bytes = b"") -> None:
     """Take the manifest from the directory or a contact. If neither answers in time, use the `stored` one, if any."""
     if found := await _on_this_machine(join):
         return _adopt_manifest(join, *found)
-    searches = [asyncio.ensure_future(search(join)) for search in (_by_directory, _by_contacts)]
+    is_unlisted = asyncio.Event()
+    searches = [asyncio.ensure_future(search(join, is_unlisted)) for search in (_by_directory, _by_contacts)]
     try:
         done, _ = await asyncio.wait(searches, timeout=ALONE_S if stored else None, return_when=asyncio.FIRST_COMPLETED)
         _adopt_manifest(join, *(done.pop().result() if done else (stored, "")))
@@ -339,7 +332,7 @@ async def _on_this_machine(join: JoinContext) -> tuple[bytes, str] | None:
     return await first_answer(urls, lambda url: try_peer(fetch(url), LOCAL_S))
 
 
-async def _by_contacts(join: JoinContext) -> tuple[bytes, str]:
+async def _by_contacts(join: JoinContext, is_unlisted: asyncio.Event) -> tuple[bytes, str]:
     """Return the manifest and URL of the first contact with a valid proof, and learn its DHT addresses."""
     directory, backoff = join.directory, Backoff()
     with suppress(TimeoutError):
@@ -347,7 +340,8 @@ async def _by_contacts(join: JoinContext) -> tuple[bytes, str]:
             await directory.wait_first_attempt()
     while True:
         if directory.can_find:
-            await asyncio.sleep(HEAD_START_S)
+            with suppress(TimeoutError):
+                await asyncio.wait_for(is_unlisted.wait(), HEAD_START_S)
         known = await join.book.read()
         directory.learn(known.maddrs)
         found = await first_introduction(join.session, join.invite.run, one_per_server(known.addresses))
@@ -381,11 +375,11 @@ def _describe_failures(problems: dict[str, Exception]) -> str:
     return f"{verdict}. Ask its owner, or press Ctrl-C. Meanwhile {waiting}, in case it resumes: {failures}"
 
 
-async def _by_directory(join: JoinContext) -> tuple[bytes, str]:
+async def _by_directory(join: JoinContext, is_unlisted: asyncio.Event) -> tuple[bytes, str]:
     """Return the manifest and URL of the first listed peer whose manifest hashes to the run id.
 
     No claim to be the syncer can be verified without the manifest. All peers are queried at once, so that a slow one
-    causes no delay.
+    causes no delay. `is_unlisted` is set after a fruitless lookup, which ends the head start over the contacts.
     """
     backoff, run = Backoff(), join.invite.run
     await join.directory.wait_readable()
@@ -399,6 +393,7 @@ async def _by_directory(join: JoinContext) -> tuple[bytes, str]:
                 join.log.note("join", f"waiting for the syncer of run {run[:12]}: the directory lists none yet")
             if found := await first_answer(candidates, lambda candidate: _manifest_from(join, *candidate)):
                 return found
+        is_unlisted.set()
         await backoff.wait()
 
 

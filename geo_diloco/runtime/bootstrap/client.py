@@ -1,4 +1,4 @@
-"""Query a bootstrap over HTTP. Bootstraps are untrusted, so use a session that does not sign its requests.
+"""Talk to a bootstrap over HTTP. Bootstraps are untrusted, so use a session that does not sign its requests.
 
 Every request raises TransferError or RemoteProtocolError if it fails.
 """
@@ -14,10 +14,16 @@ from urllib.parse import urlsplit
 from geo_diloco.errors import RemoteProtocolError, TransferError
 from geo_diloco.manifest import RunId
 from geo_diloco.runtime.discovery.directory import LookupResult, current_records
-from geo_diloco.runtime.discovery.records import FUTURE_S, PeerRecord, maddr_of, verified_body
+from geo_diloco.runtime.discovery.records import EXPIRES_S, FUTURE_S, PeerRecord, maddr_of, signed_record, verified_body
 from geo_diloco.runtime.net.client import Deadline, Session, raise_for_status, read_bounded, translate_http_errors
-from geo_diloco.runtime.wire.bootstrap import BootstrapDescription, BootstrapResponse, ReachabilityResult, RecordListing
-from geo_diloco.runtime.wire.identity import verify
+from geo_diloco.runtime.wire.bootstrap import (
+    BootstrapDescription,
+    BootstrapResponse,
+    ReachabilityResult,
+    RecordListing,
+    SignedRecord,
+)
+from geo_diloco.runtime.wire.identity import Identity, verify
 
 REQUEST_S = 15.0
 RESPONSE_BYTES_MAX = 1 << 20
@@ -43,6 +49,14 @@ async def check_reachability(session: Session, url: str, port: int) -> Reachabil
     return await _request(session, "POST", url, f"/v1/reachability?port={port:d}", ReachabilityResult)
 
 
+async def publish_record(session: Session, url: str, record: PeerRecord, identity: Identity) -> None:
+    """Sign a record that expires by the bootstrap's clock, and store it there. Older releases refuse this."""
+    expiration = (await fetch_info(session, url)).time + EXPIRES_S
+    value = signed_record(record, expiration, sign=identity.sign)
+    body = SignedRecord(peer=record.peer, value=value, expiration=expiration).model_dump_json()
+    await _request(session, "POST", url, f"/v1/runs/{record.run}/peers", BootstrapResponse, body)
+
+
 async def fetch_records(session: Session, url: str, run: RunId) -> list[PeerRecord]:
     """Fetch the run's verified records, newest first."""
     return merge_records(await fetch_verified(session, url, run), run)
@@ -65,13 +79,13 @@ def merge_records(found: Iterable[LookupResult], run: RunId) -> list[PeerRecord]
     return current_records(newest.values(), run)
 
 
-async def _request(session: Session, method: str, url: str, path: str, model: type[R]) -> R:
+async def _request(session: Session, method: str, url: str, path: str, model: type[R], body: str | None = None) -> R:
     try:
         async with (
             translate_http_errors(url),
             asyncio.timeout(REQUEST_S),
             Deadline(REQUEST_S) as deadline,
-            session.request(method, url.rstrip("/") + path, allow_redirects=False) as response,
+            session.request(method, url.rstrip("/") + path, data=body, allow_redirects=False) as response,
         ):
             await raise_for_status(response)
             return model.parse(await read_bounded(response, RESPONSE_BYTES_MAX, deadline), url)

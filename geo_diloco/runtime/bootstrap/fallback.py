@@ -10,7 +10,7 @@ from typing import Any
 from geo_diloco.errors import DirectoryError, RemoteProtocolError, TransferError
 from geo_diloco.manifest import RunId
 from geo_diloco.runtime.bootstrap.client import dht_address
-from geo_diloco.runtime.bootstrap.http_directory import BootstrapReader, HttpDirectory, cancel_tasks
+from geo_diloco.runtime.bootstrap.http_directory import BootstrapClient, HttpDirectory, cancel_tasks
 from geo_diloco.runtime.discovery.dht import Directory
 from geo_diloco.runtime.discovery.directory import Greeting
 from geo_diloco.runtime.discovery.records import PeerRecord
@@ -22,17 +22,17 @@ PeerDirectory = Directory | HttpDirectory
 
 
 class FallbackDirectory(Directory):
-    """Behaves like `Directory` unless `initial_peers` includes URLs. Publishing always needs the DHT."""
+    """Behaves like `Directory` unless `initial_peers` includes URLs. `publish` uses only the DHT."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
-        self._reader = BootstrapReader(self._bootstraps)
+        self.http = BootstrapClient(self._bootstraps)
         self._readable = asyncio.Event()
         self._rejoining: asyncio.Task[None] | None = None
 
     @property
     def can_find(self) -> bool:
-        return bool(self._reader.responsive) or super().can_find
+        return bool(self.http.responsive) or super().can_find
 
     async def wait_readable(self) -> None:
         waits = [asyncio.ensure_future(each) for each in (self.wait_joined(), self._readable.wait())]
@@ -42,7 +42,7 @@ class FallbackDirectory(Directory):
             await cancel_tasks(waits)
 
     async def find(self, run: RunId) -> list[PeerRecord]:
-        if not self._reader.urls or self._closed:
+        if not self.http.urls or self._closed:
             return await super().find(run)
         if not (self.num_contacts and self._overlay.is_alive):
             if self._joining and self._joining.done() and (self._rejoining is None or self._rejoining.done()):
@@ -67,7 +67,7 @@ class FallbackDirectory(Directory):
             await cancel_tasks([self._rejoining] if self._rejoining else [])
             await super().close()
         finally:
-            await self._reader.close()
+            await self.http.close()
 
     async def _rejoin(self) -> None:
         try:
@@ -77,7 +77,7 @@ class FallbackDirectory(Directory):
 
     async def _find_over_http(self, run: RunId) -> list[PeerRecord]:
         try:
-            return await self._reader.find(run)
+            return await self.http.find(run)
         except DirectoryError as exc:
             if self.silent_since is None:
                 self._report_status(str(exc))
@@ -87,14 +87,19 @@ class FallbackDirectory(Directory):
         if not is_bootstrap_url(url := maddr):
             return await super()._greet(maddr)
         try:
-            maddr = dht_address(url, await self._reader.describe(url))
+            description = await self.http.describe(url)
         except (TransferError, RemoteProtocolError) as exc:
-            self._reader.responsive.discard(url)
+            self.http.responsive.discard(url)
             if isinstance(exc, TransferError):  # the caller names the address
                 return DirectoryError(exc.detail, remedy=exc.remedy)
             return DirectoryError(str(exc))
-        self._reader.responsive.add(url)
+        self.http.responsive.add(url)
         self._readable.set()
+        self._has_tried.set()
+        try:
+            maddr = dht_address(url, description)
+        except RemoteProtocolError:
+            return DirectoryError("answers over HTTP, but has no DHT")
         result = await super()._greet(maddr)
         if isinstance(result, Greeting):
             return result
@@ -102,5 +107,5 @@ class FallbackDirectory(Directory):
 
     def _update_silence(self, results: Mapping[str, Greeting | DirectoryError | None]) -> None:
         super()._update_silence(results)
-        if self.is_client and self._reader.responsive:  # HTTP is enough for a peer that only reads
+        if self.is_client and self.http.responsive:  # HTTP is enough for a peer that serves no records
             self.silent_since = None

@@ -1,34 +1,37 @@
-"""Read the directory from bootstraps' HTTP ports, which needs no DHT on this machine."""
+"""Use the directory through bootstraps' HTTP ports, which needs no DHT on this machine."""
 
 from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
+from contextlib import suppress
+from functools import partial
 from typing import Any
 
 from geo_diloco.common.retry import Backoff
 from geo_diloco.errors import DirectoryError, RemoteProtocolError, TransferError
 from geo_diloco.manifest import RunId
-from geo_diloco.runtime.bootstrap.client import fetch_info, fetch_verified, merge_records
-from geo_diloco.runtime.discovery.availability import missing_dht_error
-from geo_diloco.runtime.discovery.directory import RETRY_S, LookupResult, OnStatus
-from geo_diloco.runtime.discovery.records import PeerRecord
+from geo_diloco.runtime.bootstrap.client import fetch_info, fetch_verified, merge_records, publish_record
+from geo_diloco.runtime.discovery.directory import RETRY_S, WITHDRAW_S, LookupResult, OnStatus
+from geo_diloco.runtime.discovery.records import PeerRecord, tombstone_of
 from geo_diloco.runtime.net.client import make_session
 from geo_diloco.runtime.wire.bootstrap import BootstrapDescription
+from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.urls import is_bootstrap_url
 
 STRAGGLER_S = 0.5
 """How long to wait for the other bootstraps once one has returned records."""
 
 
-class BootstrapReader:
-    """Queries the bootstraps that have URLs, and tracks which of them answer."""
+class BootstrapClient:
+    """Reads and publishes records at the bootstraps that have URLs, and tracks which of them answer."""
 
     def __init__(self, bootstraps: Sequence[str]) -> None:
         self.urls = tuple(dict.fromkeys(filter(is_bootstrap_url, bootstraps)))
         self.responsive: set[str] = set()
         self._session = make_session()
+        self._withdraw: Callable[[], Awaitable[None]] | None = None
 
     async def describe(self, url: str) -> BootstrapDescription:
         """Fetch a bootstrap's description. Raises TransferError or RemoteProtocolError."""
@@ -63,21 +66,36 @@ class BootstrapReader:
             raise DirectoryError(f"no bootstrap answers over HTTP: {'; '.join(sorted(problems))}")
         return merge_records(found, run)
 
+    async def publish(self, record: PeerRecord, identity: Identity, relays: Sequence[str] = ()) -> None:
+        """Store this peer's record at each bootstrap that takes it, and at the URLs of its current `relays`."""
+
+        async def send(url: str) -> None:
+            with suppress(TransferError, RemoteProtocolError):  # lookups report an outage
+                await publish_record(self._session, url, record, identity)
+
+        self._withdraw = partial(self.publish, tombstone_of(record), identity, relays)
+        await asyncio.gather(*map(send, {*self.urls, *relays}))
+
     async def close(self) -> None:
-        await self._session.close()
+        """Withdraw the published record, if that is quick."""
+        async with self._session:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(WITHDRAW_S):
+                    if self._withdraw is not None:
+                        await self._withdraw()
 
 
 class HttpDirectory:
-    """The read-only directory of a machine without hivemind. Its members mean the same as those of `DirectoryRules`.
+    """The directory of a machine without the DHT. Its members mean the same as those of `DirectoryRules`.
 
     It ignores multiaddrs. Without a bootstrap URL it is empty, and neither waits nor reports anything.
     """
 
     def __init__(self, run: RunId, bootstraps: Sequence[str], on_status: OnStatus) -> None:
         """Begin asking the bootstraps for the run's records in the background, until one answers."""
-        self._reader = BootstrapReader(bootstraps)
+        self.http = BootstrapClient(bootstraps)
         self._on_status = on_status
-        self.num_bootstraps = len(self._reader.urls)
+        self.num_bootstraps = len(self.http.urls)
         self.visible_maddrs: list[str] = []
         self.silent_since: float | None = None
         self._has_tried = asyncio.Event()
@@ -85,7 +103,7 @@ class HttpDirectory:
 
     @property
     def num_contacts(self) -> int:
-        return len(self._reader.responsive)
+        return len(self.http.responsive)
 
     @property
     def can_find(self) -> bool:
@@ -100,7 +118,7 @@ class HttpDirectory:
     async def find(self, run: RunId) -> list[PeerRecord]:
         """Return the run's records, or none during an outage, which is reported once."""
         try:
-            records = await self._reader.find(run)
+            records = await self.http.find(run)
         except DirectoryError as exc:
             if self.silent_since is None:
                 self.silent_since = time.time()
@@ -110,9 +128,6 @@ class HttpDirectory:
             self.silent_since = None
             self._on_status("a bootstrap answers again")
         return records
-
-    async def publish(self, run: RunId, record: PeerRecord) -> bool:
-        raise missing_dht_error("publishing an address")
 
     def learn(self, maddrs: Sequence[str]) -> None:
         """Ignore DHT peers, which this machine can't query."""
@@ -124,7 +139,7 @@ class HttpDirectory:
         try:
             await cancel_tasks([self._reaching])
         finally:
-            await self._reader.close()
+            await self.http.close()
 
     async def _reach(self, run: RunId) -> None:
         backoff = Backoff(*RETRY_S)

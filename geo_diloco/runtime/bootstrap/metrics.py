@@ -9,7 +9,7 @@ from prometheus_client import CollectorRegistry, Counter, ProcessCollector, gene
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, InfoMetricFamily, Metric
 
 from geo_diloco.runtime.bootstrap.limits import RECORDS_MAX
-from geo_diloco.runtime.bootstrap.node import BootstrapNode
+from geo_diloco.runtime.bootstrap.node import ServedDirectory
 from geo_diloco.runtime.bootstrap.relay.server import RelayServer
 from geo_diloco.runtime.wire.bootstrap import DialOutcome
 from geo_diloco.runtime.wire.relay import RefusalCode
@@ -22,7 +22,7 @@ CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 class BootstrapMetrics:
     """Counts HTTP requests, and reads the node's state at each scrape."""
 
-    def __init__(self, node: BootstrapNode, routes: Iterable[str], relay: RelayServer | None = None) -> None:
+    def __init__(self, node: ServedDirectory, routes: Iterable[str], relay: RelayServer | None = None) -> None:
         self._node = node
         self._relay = relay
         self._registry = registry = CollectorRegistry()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+import time
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -12,6 +13,7 @@ from typing import Any, cast
 from geo_diloco.errors import DirectoryError
 from geo_diloco.manifest import RunId
 from geo_diloco.runtime.bootstrap.fallback import FallbackDirectory
+from geo_diloco.runtime.bootstrap.limits import RecordStore
 from geo_diloco.runtime.bootstrap.overlay import BoundedOverlay
 from geo_diloco.runtime.discovery.directory import QUERY_S, Greeting, SelfDialError
 from geo_diloco.runtime.discovery.p2pd import DaemonOptions, StateFolder
@@ -116,3 +118,27 @@ class BootstrapNode(FallbackDirectory):
         for lookup in self._lookups.values():
             lookup.task.cancel()
         await super().close()
+
+
+class HttpOnlyNode:
+    """Takes the place of a `BootstrapNode` and its overlay without hivemind, and serves what was published to it."""
+
+    is_alive = False
+    num_contacts = 0
+    visible_maddrs = ()
+    time = staticmethod(time.time)
+
+    def __init__(self) -> None:
+        self.overlay = self
+        self.records = RecordStore(self.time)
+        self.requests: dict[str, int] = {}
+        self.joins: dict[str, bool] = {}
+
+    async def maintain(self, others: Sequence[str]) -> None:
+        await asyncio.Event().wait()
+
+    async def listing(self, run: RunId) -> RecordListing:
+        return RecordListing(time=self.time(), records=tuple(self.records.get(hashed_key(run))))
+
+
+ServedDirectory = BootstrapNode | HttpOnlyNode

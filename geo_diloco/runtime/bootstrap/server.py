@@ -5,36 +5,45 @@ from __future__ import annotations
 import asyncio
 import ipaddress
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 
 from aiohttp import web
 from aiohttp.typedefs import Handler
 
-from geo_diloco.errors import ConfigError
+from geo_diloco.errors import ConfigError, RemoteProtocolError
 from geo_diloco.manifest import RunId
 from geo_diloco.runtime.bootstrap.limits import CACHE_RATES, DIAL_RATES, HTTP_RATES, RequestLimiter
 from geo_diloco.runtime.bootstrap.metrics import CONTENT_TYPE, BootstrapMetrics
-from geo_diloco.runtime.bootstrap.node import BootstrapNode
+from geo_diloco.runtime.bootstrap.node import BootstrapNode, ServedDirectory
 from geo_diloco.runtime.bootstrap.relay.acceptor import RelayAcceptor
 from geo_diloco.runtime.bootstrap.relay.server import RelayServer
 from geo_diloco.runtime.discovery.addresses import WILDCARD_HOSTS, wildcard_socket
+from geo_diloco.runtime.discovery.records import hashed_key, verified_body
 from geo_diloco.runtime.net.limits import ConnectionLimiter, address_of, connections_max, network_of
 from geo_diloco.runtime.net.sockets import prepare
 from geo_diloco.runtime.server.listener import close_listener
-from geo_diloco.runtime.server.responses import Refusal, number, refusals, server_logger, write_response
-from geo_diloco.runtime.wire.bootstrap import BootstrapDescription, BootstrapResponse, DialOutcome, ReachabilityResult
+from geo_diloco.runtime.server.responses import Refusal, number, read_all, refusals, server_logger, write_response
+from geo_diloco.runtime.wire.bootstrap import (
+    BootstrapDescription,
+    BootstrapResponse,
+    DialOutcome,
+    ReachabilityResult,
+    SignedRecord,
+)
+from geo_diloco.runtime.wire.identity import verify
 from geo_diloco.version import __version__
 
 CONNECTIONS_MAX = 1024
 IDLE_S = 10.0
 DIAL_S = 5.0
+RECORD_BYTES_MAX = 4096
 FORWARDING_HEADERS = ("Forwarded", "X-Forwarded-For", "X-Real-IP", "Via")
 
 
 class BootstrapServer:
     """The HTTP server of one bootstrap."""
 
-    def __init__(self, node: BootstrapNode, *, dials_loopback: bool, relay: RelayServer | None = None) -> None:
+    def __init__(self, node: ServedDirectory, *, dials_loopback: bool, relay: RelayServer | None = None) -> None:
         self._node, self._dials_loopback = node, dials_loopback
         self._relay = relay
         self._requests, self._dials = RequestLimiter(*HTTP_RATES), RequestLimiter(*DIAL_RATES)
@@ -46,6 +55,7 @@ class BootstrapServer:
         router.add_get("/metrics", self._scrape, name="metrics")
         router.add_get("/v1/bootstrap", self._describe, name="bootstrap")
         router.add_get("/v1/runs/{run:[0-9a-f]{40}}/peers", self._records, name="peers", allow_head=False)
+        router.add_post("/v1/runs/{run:[0-9a-f]{40}}/peers", self._store, name="publish")
         router.add_post("/v1/reachability", self._reachability, name="reachability")
         if relay is not None:
             router.add_routes(relay.cache.routes())
@@ -103,7 +113,7 @@ class BootstrapServer:
         return await write_response(request, [response.body], headers=headers, content_type=response.content_type)
 
     async def _health(self, request: web.Request) -> web.Response:
-        if not self._node.overlay.is_alive:
+        if isinstance(self._node, BootstrapNode) and not self._node.overlay.is_alive:
             raise Refusal(503, "dht-down", "p2pd is not running; see the bootstrap's log")
         return web.json_response({"status": "ok"})
 
@@ -125,6 +135,17 @@ class BootstrapServer:
 
     async def _records(self, request: web.Request) -> web.Response:
         return _json(await self._node.listing(RunId(request.match_info["run"])))
+
+    async def _store(self, request: web.Request) -> web.Response:
+        """Keep a record under the rules of the DHT, whose lookups then return it too."""
+        run = RunId(request.match_info["run"])
+        with suppress(RemoteProtocolError):
+            record = SignedRecord.parse(await read_all(request, "a record", RECORD_BYTES_MAX), "")
+            if verified_body(run, record.peer, record.value, record.expiration, verify=verify):
+                if self._node.overlay.records.put(hashed_key(run), record):
+                    return web.json_response({})
+                raise Refusal(409, "not-stored", "the record's lifetime is implausible, or there is no room for it")
+        raise Refusal(400, "bad-record", "send a record of this run that its peer has signed")
 
     async def _reachability(self, request: web.Request) -> web.Response:
         source, port = _source(request), number(request.query.get("port", ""), "port")

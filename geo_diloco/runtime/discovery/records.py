@@ -198,6 +198,13 @@ def refusal(key: bytes, subkey: bytes, value: bytes, expiration: float, *, verif
     return ""
 
 
+def signed_record(record: PeerRecord, expiration: float, *, sign: Callable[[bytes], str]) -> bytes:
+    """Return the value that the DHT would hold for a record. `verified_body` inverts this."""
+    body = serialize_record(record)
+    header = bytes((0xC4, len(body))) if len(body) < 256 else struct.pack(">BH", 0xC5, len(body))
+    return sign_value(hashed_key(record.run), b"\xd9\x40" + record.peer.encode(), header + body, expiration, sign=sign)
+
+
 def verified_body(run: RunId, peer: str, value: bytes, expiration: float, *, verify: Verify) -> bytes | None:
     """Return the JSON of a record received outside the DHT, or None if the DHT would refuse the record."""
     if refusal(hashed_key(run), b"\xd9\x40" + peer.encode(), value, expiration, verify=verify):

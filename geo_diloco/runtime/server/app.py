@@ -10,7 +10,7 @@ import asyncio
 import errno
 import json
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import aclosing, suppress
+from contextlib import suppress
 from functools import partial
 from typing import Any, Protocol
 
@@ -64,7 +64,7 @@ from geo_diloco.runtime.server.responses import (
     METER,
     Refusal,
     number,
-    read_body,
+    read_all,
     refusals,
     server_logger,
     write_response,
@@ -400,7 +400,7 @@ class HttpServer:
         return await self._respond(request, self._port.contacts().to_json(), "application/json")
 
     async def _description(self, request: web.Request) -> web.StreamResponse:
-        body = await _read_all(request, "a description", DESCRIPTION_BYTES_MAX) if request.method == "POST" else b"{}"
+        body = await read_all(request, "a description", DESCRIPTION_BYTES_MAX) if request.method == "POST" else b"{}"
         rights = rights_of(request)
         try:
             description = self._port.description(parse_description(body), None if rights is None else rights.peer)
@@ -409,7 +409,7 @@ class HttpServer:
         return await self._respond(request, description_bytes(description), "application/json")
 
     async def _samples(self, request: web.Request) -> web.StreamResponse:
-        body = await _read_all(request, "a sample of answers", SAMPLE_BYTES_MAX)
+        body = await read_all(request, "a sample of answers", SAMPLE_BYTES_MAX)
         try:
             answers = LearnerSample.model_validate_json(body).root
         except ValueError as exc:
@@ -419,7 +419,7 @@ class HttpServer:
         return await self._respond(request, b"", "text/plain")
 
     async def _relay_list(self, request: web.Request) -> web.StreamResponse:
-        offered = await _read_all(request, "a list of relays", RELAY_LIST_BYTES_MAX)
+        offered = await read_all(request, "a list of relays", RELAY_LIST_BYTES_MAX)
         try:
             newest = self.exchange_relays(offered)
         except RemoteProtocolError as exc:
@@ -438,7 +438,7 @@ class HttpServer:
         return await self._respond(request, nonce.encode(), "text/plain")
 
     async def _order(self, request: web.Request) -> web.StreamResponse:
-        text = await _read_all(request, "an order", 2 * ORDER_BYTES_MAX)
+        text = await read_all(request, "an order", 2 * ORDER_BYTES_MAX)
         try:
             order, signer = open_order(text)
         except RemoteProtocolError as exc:
@@ -545,11 +545,3 @@ class HttpServer:
             link.close(reason, code=CLOSE_REFUSED)
             return None
         return first
-
-
-async def _read_all(request: web.Request, what: str, bytes_max: int) -> bytes:
-    length = request.content_length
-    if length is None or length > bytes_max:
-        raise Refusal(413, "too-large", f"{what} needs a Content-Length of at most {bytes_max}")
-    async with aclosing(read_body(request, length)) as chunks:
-        return b"".join([chunk async for chunk in chunks])

@@ -14,7 +14,7 @@ from geo_diloco.runtime.net.tls import TlsAcceptor
 from geo_diloco.runtime.server.listener import open_listener
 from geo_diloco.runtime.server.registrations import OnChange, Registrations
 from geo_diloco.runtime.server.relayed import Registration
-from geo_diloco.runtime.server.responses import Refusal, read_body, refusals, server_logger
+from geo_diloco.runtime.server.responses import Refusal, read_all, refusals, server_logger
 from geo_diloco.runtime.wire.group import CHECK_IN_PATH, MESSAGE_BYTES_MAX, Announcement, CheckIn
 from geo_diloco.runtime.wire.identity import Identity
 
@@ -77,11 +77,8 @@ def port_error(port: int, failure: OSError) -> ConfigError:
 async def _read_check_in(request: web.Request, owner: Identity) -> CheckIn:
     if not request.secure:
         raise Refusal(403, "needs-tls", "a group answers only over TLS")
-    length = request.content_length
-    if length is None or length > MESSAGE_BYTES_MAX:
-        raise Refusal(413, "too-large", f"a check-in declares its length, of at most {MESSAGE_BYTES_MAX} bytes")
     try:
-        message = CheckIn.verified(b"".join([chunk async for chunk in read_body(request, length)]))
+        message = CheckIn.verified(await read_all(request, "a check-in", MESSAGE_BYTES_MAX))
     except RemoteProtocolError as exc:
         raise Refusal(400, "malformed", exc.detail) from exc
     if message.group != owner.peer_id:

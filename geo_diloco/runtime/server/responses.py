@@ -122,6 +122,14 @@ async def read_body(
         raise Refusal(400, "truncated", f"received {received} of the {length} bytes declared") from exc
 
 
+async def read_all(request: web.Request, what: str, bytes_max: int) -> bytes:
+    """Return a small request body. Raises Refusal unless it declares its length and keeps to it."""
+    length = request.content_length
+    if length is None or length > bytes_max:
+        raise Refusal(413, "too-large", f"{what} needs a Content-Length of at most {bytes_max}")
+    return b"".join([chunk async for chunk in read_body(request, length)])
+
+
 # ---- refusals --------------------------------------------------------------------------------------------------
 
 

@@ -20,7 +20,7 @@ from geo_diloco.errors import InviteError, RefusedError, RemoteProtocolError
 from geo_diloco.manifest import RunId
 from geo_diloco.runtime.wire.credentials import Grant, from_base64, to_base64, token_key
 from geo_diloco.runtime.wire.invite_source import invite_text, is_indirect
-from geo_diloco.runtime.wire.urls import is_bootstrap_url, is_relayed, url_from_address
+from geo_diloco.runtime.wire.urls import is_bootstrap_url, is_relayed, relay_urls, url_from_address
 
 PREFIX = "gd1-"
 GROUP_FIELD = "group"
@@ -102,8 +102,8 @@ class Invite:
 
     @property
     def all_bootstraps(self) -> tuple[str, ...]:
-        """The bootstraps' URLs, followed by their multiaddrs."""
-        return (*self.bootstrap_urls, *self.bootstraps)
+        """The URLs of the bootstraps and of the contacts' relays, followed by the bootstraps' multiaddrs."""
+        return tuple(dict.fromkeys((*self.bootstrap_urls, *relay_urls(self.contacts), *self.bootstraps)))
 
     def check_role(self, *, trains: bool = False, serves: bool = False) -> None:
         """Raise RefusedError if the invite's role does not permit the requested training or serving."""

@@ -59,6 +59,11 @@ def relay_endpoints(addresses: Iterable[str]) -> list[str]:
     return list(filter(None, dict.fromkeys(split_relayed(each)[0] for each in addresses)))
 
 
+def relay_urls(addresses: Iterable[str]) -> list[str]:
+    """Return the bootstrap URLs of the relays that these addresses name. Every relay is a bootstrap."""
+    return [f"http://{each}" for each in relay_endpoints(addresses)]
+
+
 def server_of(address: str) -> str:
     """Return what all addresses of one relayed server have in common. A direct address is returned unchanged."""
     return split_relayed(address)[1] or address

@@ -26,11 +26,11 @@ from geo_diloco.node.search import (
     has_directory,
     known_contacts,
     likely_urls,
+    listed_over_http,
     no_directory_error,
     urls_of,
     visited_directory,
 )
-from geo_diloco.runtime.bootstrap.http_directory import BootstrapReader
 from geo_diloco.runtime.discovery.contacts import Contacts
 from geo_diloco.runtime.net.signing import signed_session
 from geo_diloco.runtime.wire.authorization import Principal
@@ -203,16 +203,12 @@ def _explain(failure: str, finder: PeerFinder, folders: Sequence[RunDir]) -> str
 
 
 async def _from_bootstrap_urls(finder: PeerFinder) -> dict[str, Any] | None:
-    """Ask the peer with the highest term that the bootstraps list. That spares the DHT, whose import loads torch."""
-    reader = BootstrapReader(finder.invite.bootstrap_urls)
-    try:
+    """Ask the peer with the highest term that the bootstraps list over HTTP."""
+    with suppress(TimeoutError):
         async with asyncio.timeout(WITH_STANDBY_S):
-            urls = urls_of(directory_candidates(await reader.find(finder.invite.run)))
-            return await finder.ask(urls[0], partial(_if_syncer, [])) if urls else None
-    except (TimeoutError, DirectoryError):
-        return None
-    finally:
-        await reader.close()
+            if urls := await listed_over_http(finder.invite.run, finder.invite.all_bootstraps):
+                return await finder.ask(urls[0], partial(_if_syncer, []))
+    return None
 
 
 async def _from_contacts(finder: PeerFinder, standbys: list[dict[str, Any]]) -> dict[str, Any]:
@@ -241,7 +237,7 @@ async def _keep_searching(finder: PeerFinder, known: Contacts) -> dict[str, Any]
 
 
 async def _ask_until_answered(finder: PeerFinder, standbys: list[dict[str, Any]]) -> dict[str, Any] | None:
-    """Ask the known addresses again and again. A group's servers are in no directory, and may be starting."""
+    """Ask the known addresses again and again. A server may be starting, or be in no directory."""
     while True:
         syncer = await finder.first(partial(_if_syncer, standbys))
         if syncer or standbys:
