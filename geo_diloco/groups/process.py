@@ -15,7 +15,6 @@ from pathlib import Path
 from typing import IO, Any, Literal
 
 from geo_diloco import errors
-from geo_diloco.common.machine_settings import NO_HOST
 from geo_diloco.common.silence import Silence
 from geo_diloco.config import PeerConfig
 from geo_diloco.devices.spinning import spin_settings
@@ -95,8 +94,7 @@ class PeerProcess:
             _read_lines(self._process.stderr, lambda line: on_output(line.decode(errors="replace").rstrip())),
         ]
         given = config.model_dump(mode="json", exclude_unset=True)
-        # The owner and the chain name the run's servers, so no DHT is needed.
-        self._send({"log_level": "warning", "parallel": "off"} | given | {"dht_host": NO_HOST})
+        self._send({"log_level": "warning", "parallel": "off"} | given)
 
     @property
     def is_ready(self) -> bool:

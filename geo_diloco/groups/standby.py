@@ -155,7 +155,7 @@ class MemberStandby:
         if not config.can_serve:
             settings["relay"] = self._relays = announced.relays or announced.relay
         settings = {"host": "0.0.0.0" if config.announce else "127.0.0.1"} | settings
-        settings = peer_config_from(settings).model_dump(mode="json", exclude_unset=True, exclude={"dht_host"})
+        settings = peer_config_from(settings).model_dump(mode="json", exclude_unset=True)
         settings["contacts"] = announced.standbys
         must_download = not self._membership.is_kept(announced.run)
         limit = self._membership.standby_download_limit() if has_default_limit and must_download else None

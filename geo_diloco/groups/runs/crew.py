@@ -9,6 +9,7 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
+from geo_diloco.common.machine_settings import NO_HOST
 from geo_diloco.config import PeerConfig
 from geo_diloco.errors import DirectoryError, RemoteProtocolError
 from geo_diloco.groups.folder import MemberRecord, MemberSighting, RunCopy, why_no_standby
@@ -35,7 +36,7 @@ CREDIT_EVERY_S = 10.0
 
 
 def direct_invite(text: str) -> str:
-    """Leave out the bootstraps, so that the learner dials the founder at once."""
+    """Leave out the bootstraps, which an older member would wait for. The contacts name the relays anyway."""
     return replace(Invite.parse(text), bootstraps=(), bootstrap_urls=()).to_string()
 
 
@@ -48,7 +49,7 @@ class OwnLearner:
         """Why it has not been asked to join."""
         self._name = member_name(config)
         self._device = ""
-        self._process = GpuLearners(config.model_copy(update={"elector": False}), on_output)
+        self._process = GpuLearners(config.model_copy(update={"elector": False, "dht_host": NO_HOST}), on_output)
 
     @property
     def state(self) -> MemberState:

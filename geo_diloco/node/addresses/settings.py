@@ -110,9 +110,10 @@ def is_dht_hidden(config: PeerConfig) -> bool:
     return is_loopback(config.dht_host) and not config.dht_announce and not is_loopback(config.announce or config.host)
 
 
-def portless_dht_host(config: PeerConfig, *, has_relay: bool) -> str:
-    """Return the `dht_host` of a group's peer. It opens no port, and without a relay there is no DHT to join."""
-    return "127.0.0.1" if has_relay and has_dht() and uses_dht(config) else NO_HOST
+def with_portless_dht(config: PeerConfig, bootstraps: Sequence[str] = ()) -> PeerConfig:
+    """Return the settings of a group's peer, whose DHT node opens no port. Without a bootstrap, it needs none."""
+    can_join = has_dht() and uses_dht(config) and bool(bootstraps or bootstraps_of(config))
+    return config.model_copy(update={"dht_host": "127.0.0.1" if can_join else NO_HOST})
 
 
 def directory_addresses(config: PeerConfig) -> DirectoryAddresses:
