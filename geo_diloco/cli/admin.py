@@ -113,7 +113,7 @@ def reform(
     ],
     electors: Annotated[
         str,
-        typer.Option(metavar="PEER,PEER,...|all-live", help="New electors: peer id prefixes, or all that respond."),
+        typer.Option(metavar="PEER,PEER,...|all-live", help="New electors: names or ids, or all that respond."),
     ],
     key: OwnerKey = None,
     contacts: options.Contacts = None,

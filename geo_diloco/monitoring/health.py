@@ -9,7 +9,6 @@ from dataclasses import dataclass, replace
 from typing import Literal, get_args
 
 from geo_diloco.common.observability import printable
-from geo_diloco.common.peer_names import with_names
 from geo_diloco.monitoring.outlook import (
     Failover,
     Trend,
@@ -97,7 +96,7 @@ def stopped_text(role: StoppedRole, last: RunStatus | None) -> str:
     text = f"This folder's {role} is stopped, and no other peer answers."
     if last is not None and (syncer := last.served_by):
         text += f" The last syncer was {syncer.peer[:8]}{f' at {syncer.address[:100]}' if syncer.address else ''}."
-    return printable(with_names(text, last.names if last else {}))
+    return printable(last.peer_names.in_text(text) if last else text)
 
 
 def assess(status: RunStatus) -> Health:
@@ -122,7 +121,7 @@ def _assess(status: RunStatus) -> Health:
         problems.append(problem("loss_rising", "degraded", trend.text))
     if note := _rollback_text(status):
         problems = [replace(each, cause=f"{each.cause} {note}") if each.code in _DELAYS else each for each in problems]
-    problems = [replace(each, cause=with_names(each.cause, status.names)) for each in problems]
+    problems = [replace(each, cause=status.peer_names.in_text(each.cause)) for each in problems]
     problems.sort(key=lambda each: get_args(Severity).index(each.severity))
     is_troubled = bool(problems) and not status.finished
     state, summary = (problems[0].severity, problems[0].cause) if is_troubled else _normal_state(status)
@@ -130,7 +129,7 @@ def _assess(status: RunStatus) -> Health:
         trend = replace(trend, text=f"{exact} {trend.text}")
     eta_s, eta_text = time_left(status, is_stalled=state == "stalled")
     takeover = failover(status)
-    takeover = replace(takeover, text=with_names(takeover.text, status.names))
+    takeover = replace(takeover, text=status.peer_names.in_text(takeover.text))
     return Health(state, summary, tuple(problems), trend, eta_s, eta_text, takeover)
 
 
@@ -154,12 +153,12 @@ def _normal_state(status: RunStatus) -> tuple[HealthState, str]:
     count = sum(each.state == "training" for each in status.learners)
     facts = [f"{count:,} learner{' is' if count == 1 else 's are'} training"]
     if status.role != "syncer":
-        facts = [printable(with_names(f"Peer {status.peer[:8]} follows the syncer", status.names))]
+        facts = [printable(status.peer_names.in_text(f"Peer {status.peer[:8]} follows the syncer"))]
     if status.activity.tokens_per_s:
         facts.append(f"{rate_text(status.activity.tokens_per_s)} {status.unit}/s merged")
     if status.activity.commit_age_s is not None:
         facts.append(f"last commit {duration_text(status.activity.commit_age_s)} ago")
     summary = f"{', '.join(facts)}."
     if slow_links := overload(status):
-        summary += f" {with_names(slow_links.cause, status.names)} {slow_links.remedy}"
+        summary += f" {status.peer_names.in_text(slow_links.cause)} {slow_links.remedy}"
     return "healthy", summary

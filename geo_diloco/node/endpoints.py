@@ -28,7 +28,6 @@ from geo_diloco.node.handlers.policy import access_status
 from geo_diloco.node.handlers.reconnect import Reconnector
 from geo_diloco.node.handlers.rollback import RollbackHandler
 from geo_diloco.node.handlers.syncer import SyncerHandler
-from geo_diloco.node.machine.hardware import describe_machine
 from geo_diloco.node.search import try_peer
 from geo_diloco.node.services.activity import ActivityMeter
 from geo_diloco.node.services.compaction import Compactor
@@ -153,7 +152,7 @@ class Endpoints:
         self.late_heldout: list[tuple[Seq, float]] = []
         """Losses measured after the chain ended."""
         earlier = last_status(ctx.run_dir)
-        self.history = RunHistory(earlier, ctx.log, lambda: self._node.links.names.labels(), self._syncers_status)
+        self.history = RunHistory(earlier, ctx.log, lambda: self._node.links.names.current(), self._syncers_status)
         self.evaluation = EvaluationResults(AnswerKeeper(ctx, earlier.answers))
         self._epoch_tokens = read_summary(ctx.run_dir.assets).epoch_tokens
         self._heldout_at: dict[int, float] = {}
@@ -204,12 +203,12 @@ class Endpoints:
         relay = self._server.relay_status()
         return relay.problem if relay else ""
 
-    def begin(self, node: ServedNode) -> None:
-        """Answer requests from `node`, whose state machine has loaded the chain."""
+    def begin(self, node: ServedNode, host: str) -> None:
+        """Answer requests from `node`, whose state machine has loaded the chain. `host` is as in its `Hello`."""
         self._begun = node
         ctx = self._ctx
         node.links.names.keep_in(ctx.run_dir.root)
-        node.links.names.learn([NamedPeer(ctx.identity.peer_id, describe_machine(name=ctx.config.name).host, True)])
+        node.links.names.learn([NamedPeer(ctx.identity.peer_id, host, True)])
 
     async def _syncers_status(self) -> RunStatus | None:
         urls = self._node.sources.urls()
@@ -223,7 +222,7 @@ class Endpoints:
         """Return the labels of the servers and electors, and those of as many other peers as fit."""
         names = self._node.links.names
         shared = names.shared(each.peer for each in self._node.core.election.roster)
-        labels = names.labels()
+        labels = names.current().labels
         peers = [*(each.peer for each in shared), *islice(reversed(labels), NAMES_SHOWN)]
         return {peer: labels[peer] for peer in peers if peer in labels}
 
@@ -305,6 +304,7 @@ class Endpoints:
             answers=self.evaluation.answers.answers,
             samples=self._shown_samples(),
             names=self._shown_names(),
+            machines=node.links.names.current().machines,
             learning_rate=learning_rate(status),
             epoch=epoch_of(status.tokens_total, self._epoch_tokens),
             commit_ages=node.meter.commit_ages(now / 1000),

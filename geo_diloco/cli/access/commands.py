@@ -18,7 +18,7 @@ OwnerDir = Annotated[
     Path, typer.Argument(help="The run's name, or the founder's folder. The founder need not be running.")
 ]
 Target = Annotated[
-    str, typer.Argument(metavar="PEER_OR_NAME", help="A peer id prefix from `status`, or an invite's name.")
+    str, typer.Argument(metavar="PEER_OR_NAME", help="A machine's id or name from `status`, or an invite's name.")
 ]
 AsJson = Annotated[bool, typer.Option("--json", help="Print the result as one JSON object.")]
 

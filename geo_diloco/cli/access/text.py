@@ -21,15 +21,15 @@ def expiry(expires: int) -> str:
 
 def target(result: Mapping[str, Any]) -> str:
     if result["name"] is None:
-        return f"peer {_ids(result['peers'])}"
-    return f"invite {result['name']!r}" + (f", used by {_ids(result['peers'])}" if result["peers"] else "")
+        return f"peer {_ids(result, result['peers'])}"
+    return f"invite {result['name']!r}" + (f", used by {_ids(result, result['peers'])}" if result["peers"] else "")
 
 
 def rotation_lines(result: Mapping[str, Any]) -> list[str]:
     return [
         "all earlier invites have ended",
-        *_kept_lines(result["kept"]),
-        f"connected peers that need a new invite: {_ids(result['dropped'])}",
+        *_kept_lines(result),
+        f"connected peers that need a new invite: {_ids(result, result['dropped'])}",
         "full invite (its holders can become the syncer, so keep it private):",
         f"  {result['invite']}",
         "learner invite (the one to publish):",
@@ -46,17 +46,18 @@ def policy_lines(result: Mapping[str, Any]) -> list[str]:
     lines += [
         f"{each['role']:9}{each['state']:9}{expiry(each['expires']):22}{each['name']}" for each in result["invites"]
     ]
-    return [*lines, f"revoked peers: {_ids(result['revoked_peers'])}", *_kept_lines(result["kept"])]
+    return [*lines, f"revoked peers: {_ids(result, result['revoked_peers'])}", *_kept_lines(result)]
 
 
-def _kept_lines(kept: Sequence[Mapping[str, Any]]) -> list[str]:
+def _kept_lines(result: Mapping[str, Any]) -> list[str]:
     return [
-        f"{each['peer'][:8]} keeps its place as {each['role']}"
+        f"{_ids(result, [each['peer']])} keeps its place as {each['role']}"
         + (f" (invite {each['name']!r})" if each["name"] else "")
-        for each in kept
+        for each in result["kept"]
     ]
 
 
-def _ids(peers: Sequence[str]) -> str:
-    more = f" and {len(peers) - PEERS_LISTED} more" if len(peers) > PEERS_LISTED else ""
-    return ", ".join(peer[:8] for peer in peers[:PEERS_LISTED]) + more or "none"
+def _ids(result: Mapping[str, Any], peers: Sequence[str]) -> str:
+    ids = list(dict.fromkeys(result.get("machines", {}).get(peer, peer)[:8] for peer in peers))
+    more = f" and {len(ids) - PEERS_LISTED} more" if len(ids) > PEERS_LISTED else ""
+    return ", ".join(ids[:PEERS_LISTED]) + more or "none"

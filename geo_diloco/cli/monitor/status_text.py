@@ -75,20 +75,19 @@ def _plain_lines(status: RunStatus) -> list[str]:
     lines += [change_text(each, status.unit) for each in status.changes if each.kind == "rollback"][-3:]
     if status.from_folder:
         sites = [
-            f"  {each.peer[:8]}  {plain_text(each.host)}: held-out {each.heldout:.4f}"
+            f"  {status.peer_names.id_of(each.peer)}  {plain_text(each.host)}: held-out {each.heldout:.4f}"
             for each in status.learners
             if each.heldout
         ]
         return [*lines, *sites, _export_text(status)]
     lines += [*_plan_lines(status), *_relay_lines(status), *_learner_lines(status, verbose=False)]
-    return [*lines, *_named(status, _slow_standby_lines(status)), *_standing_lines(status), *_refused_lines(status)]
+    lines += [*_named(status, _slow_standby_lines(status)), *_standing_lines(status)]
+    return lines + _named(status, _refused_lines(status), keeps_ids=True)
 
 
 def _named(status: RunStatus, lines: Sequence[str], *, keeps_ids: bool = False) -> list[str]:
     """Call the peers in these lines by their names. The verbose lists keep the ids, which the owner's commands take."""
-    from geo_diloco.common.peer_names import with_names
-
-    return [with_names(line, status.names, keeps_ids=keeps_ids) for line in lines]
+    return [status.peer_names.in_text(line, keeps_ids=keeps_ids) for line in lines]
 
 
 def _plan_lines(status: RunStatus) -> list[str]:
@@ -363,10 +362,8 @@ def _learner_lines(status: RunStatus, *, verbose: bool = True) -> list[str]:
             pace += f" for {learner.idle_s:.0f} s"
         if status.relay is not None:
             pace += ", relayed" if learner.peer in status.relay.peers else ", direct"
-        lines.append(
-            f"  {learner.peer[:8]}  {plain_text(learner.host)}  {'' if learner.connected else 'away, '}"
-            f"step {learner.step}, {pace if learner.connected else f'loss {loss}'}"
-        )
+        state = f"step {learner.step}, {pace}" if learner.connected else f"away, step {learner.step}, loss {loss}"
+        lines.append(f"  {status.peer_names.id_of(learner.peer)}  {plain_text(learner.host)}  {state}")
         lines += [f"    {plain_text(learner.lag)}"] if learner.lag else []
         lines += [f"    {plain_text(learner.uplink)}"] if learner.uplink and (verbose or learner.lag) else []
     return lines
@@ -376,7 +373,7 @@ def _standing_lines(status: RunStatus) -> list[str]:
     lines = ["learners with rejected work:"] if status.standings else []
     for each in status.standings[:STANDINGS_LISTED]:
         state = f"suspect, at {each.weight:.0%} of its weight" if each.state == "suspect" else plain_text(each.state)
-        who = f"{each.peer[:8]}  {plain_text(each.host)}".rstrip()
+        who = f"{status.peer_names.id_of(each.peer)}  {plain_text(each.host)}".rstrip()
         lines.append(f"  {who}  {state}; {each.rejected} rejected, last: {plain_text(each.reason)}")
     if len(status.standings) > STANDINGS_LISTED:
         lines.append(f"  and {len(status.standings) - STANDINGS_LISTED} more (see --json)")

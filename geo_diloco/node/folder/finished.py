@@ -41,7 +41,7 @@ from geo_diloco.runtime.wire.status import (
 
 LATE_FILE = "heldout.json"
 SETBACKS_FILE = "setbacks.json"
-_MEASURED = ("heldout_sources", "metrics", "prompts", "answers", "training", "sites", "changes", "names")
+_MEASURED = ("heldout_sources", "metrics", "prompts", "answers", "training", "sites", "changes", "names", "machines")
 """The status fields that are not in the chain, and so come from the peer's last saved status."""
 
 

@@ -13,6 +13,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 
 from geo_diloco.common.observability import EventLog
+from geo_diloco.common.peer_names import machine_in, machine_of_invite, on_machine
 from geo_diloco.common.wording import brief_text_of
 from geo_diloco.errors import LocalProtocolError, RefusedError, RemoteProtocolError, TransferError
 from geo_diloco.manifest import BootId, PeerId, RunId
@@ -121,7 +122,7 @@ class Links:
         self.names = NameBook()
         self._names_sent: dict[PeerId, tuple[NamedPeer, ...]] = {}
         """What each connected peer was last told."""
-        log.with_names = self.names.in_text
+        log.with_names = lambda text: self.names.current().in_text(text)
 
     def interpreters(self) -> Mapping[type, Interpreter]:
         return {Send: self._send, CloseConnection: self._close}
@@ -229,7 +230,9 @@ class Links:
         """Learn the names in a message, and return it without those that only the handlers use."""
         may_serve = link.rights.role == "standby"
         if isinstance(message, Hello):
-            self.names.learn([NamedPeer(link.peer, message.host, may_serve and bool(message.address))])
+            claimed = machine_in(message.host) if may_serve else ""  # or a learner could get another one revoked
+            host = on_machine(message.host, machine_of_invite(link.rights.name) or claimed)
+            self.names.learn([NamedPeer(link.peer, host, may_serve and bool(message.address))])
         if not (isinstance(message, Welcome | Durable) and message.names):
             return message
         if may_serve:

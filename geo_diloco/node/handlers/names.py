@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
-from geo_diloco.common.peer_names import labels_of, name_in, with_names
+from geo_diloco.common.peer_names import PeerNames, machine_in, on_machine
 from geo_diloco.manifest import PeerId
 from geo_diloco.protocol.messages import NamedPeer
 from geo_diloco.runtime.storage.disk import atomic_write
@@ -26,24 +26,20 @@ class NameBook:
         self._servers: dict[PeerId, NamedPeer] = {}
         self._others: dict[PeerId, NamedPeer] = {}
         self._num_changes = 0
-        self._cached: tuple[int, dict[str, str]] = (0, {})
-        """The labels after that many changes."""
+        self._cached = 0, PeerNames({}, {})
+        """The names after that many changes."""
         self._path: Path | None = None
 
-    def labels(self) -> dict[str, str]:
-        """Return what to call each peer."""
+    def current(self) -> PeerNames:
         num_changes = self._num_changes
         if self._cached[0] != num_changes:
-            self._cached = num_changes, labels_of((self._servers | self._others).values())
+            self._cached = num_changes, PeerNames.of((self._servers | self._others).values())
         return self._cached[1]
-
-    def in_text(self, text: str) -> str:
-        return with_names(text, self.labels())
 
     def learn(self, peers: Iterable[NamedPeer]) -> None:
         has_changed = False
         for each in peers:
-            named = each._replace(name=name_in(each.name))
+            named = each._replace(name=on_machine(each.name, machine_in(each.name)))
             table = self._servers if named.is_server else self._others
             has_changed |= table.get(named.peer) != named
             self._servers.pop(named.peer, None)

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from geo_diloco.common.observability import printable
+from geo_diloco.common.peer_names import machine_of_invite, on_machine
 from geo_diloco.common.wording import brief_text_of, text_of
 from geo_diloco.devices.heap import release_free_memory
 from geo_diloco.errors import BlobError, DirectoryError, RunDirError
@@ -36,6 +37,7 @@ from geo_diloco.node.context import NodeContext
 from geo_diloco.node.endpoints import Endpoints
 from geo_diloco.node.folder.extension import EXTENSION_FILE
 from geo_diloco.node.folder.finished import LATE_FILE
+from geo_diloco.node.folder.rundir import STANDBY_FOLDER, RunDir
 from geo_diloco.node.handlers.dialback import DialBackHandler
 from geo_diloco.node.handlers.evaluation import EvaluationHandler
 from geo_diloco.node.handlers.keeping import KeepHandler
@@ -57,6 +59,7 @@ from geo_diloco.protocol.messages import Commit, Finished
 from geo_diloco.runtime.bootstrap.fallback import PeerDirectory
 from geo_diloco.runtime.net.signing import sign_requests
 from geo_diloco.runtime.transfer.context import TransferContext
+from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.status import RunStatus
 from geo_diloco.system import quote
 
@@ -201,6 +204,9 @@ class ListeningNode(Node):
     ) -> None:
         """`endpoints` must be listening, because the state machine's first messages contain its address."""
         hello = describe_machine(endpoints.address, name=ctx.config.name)
+        if machine := _machine_of(ctx):
+            hello = replace(hello, host=on_machine(hello.host, machine))
+        self._host = hello.host
         super().__init__(ctx, hello, transfers, book, directory, endpoints.relay_problem)
         self._endpoints = endpoints
         self.locator.relayed_addresses = endpoints.relays.addresses
@@ -237,7 +243,7 @@ class ListeningNode(Node):
         """Found or resume the run, which is served on `port`. The search for the syncer begins at `first`."""
         ctx = self.ctx
         await self._begin()
-        self._endpoints.begin(self)
+        self._endpoints.begin(self, self._host)
         self._spawn(self._tune(), name="tuning")
         self._spawn(self._report_moving_bytes(), name="closing")
         self._spawn(self.rollback.watch(), name="loss")
@@ -473,6 +479,15 @@ class ListeningNode(Node):
         last = self.ctx.chain.entry(core.election.best.digest)
         reason = last.reason if isinstance(last, Finished) else core.ledger.finished
         return None if reason is None else text_of(reason)
+
+
+def _machine_of(ctx: NodeContext) -> str:
+    """Return the id of a standby's membership, or else that of the learner in whose folder it lives, or ""."""
+    grant = ctx.invite.grant if ctx.invite else None
+    if grant is not None and (member := machine_of_invite(grant.name)):
+        return member
+    key = RunDir(ctx.run_dir.root.parent).identity_key
+    return Identity.load_or_create(key).peer_id if ctx.run_dir.root.name == STANDBY_FOLDER and key.exists() else ""
 
 
 def _ms_since(path: Path) -> int:

@@ -8,10 +8,11 @@ from __future__ import annotations
 import asyncio
 import heapq
 import math
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, TypeVar
 
 from geo_diloco.common.observability import EventLog
+from geo_diloco.common.peer_names import PeerNames
 from geo_diloco.learner.schedule import schedule_factor
 from geo_diloco.monitoring.changes import change_text, current_changes
 from geo_diloco.protocol.chain.ledger import Ledger
@@ -44,12 +45,12 @@ class RunHistory:
         self,
         earlier: RunStatus,
         log: EventLog,
-        labels: Callable[[], Mapping[str, str]],
+        names: Callable[[], PeerNames],
         syncers_status: Callable[[], Awaitable[RunStatus | None]],
     ) -> None:
         """`earlier` is the status with which this peer last left. `labels` returns what to call each peer."""
         self._log = log
-        self._labels = labels
+        self._names = names
         self._syncers_status = syncers_status
         self._training: list[tuple[int, float, float]] = []
         self._sites: dict[str, SiteCurve] = {}
@@ -123,11 +124,11 @@ class RunHistory:
             mean = sum(rate * loss for rate, loss in losses) / sum(rate for rate, _ in losses)
             self._training = _with_row(self._training, (tokens, mean, learning_rate(status)), ROWS_MAX)
         largest = heapq.nlargest(SITES_MAX, learners, key=lambda each: (each.tokens_merged, each.peer))
-        labels = self._labels()
+        names = self._names()
         for learner in largest:
             earlier = self._sites.pop(learner.peer, SiteCurve())
             rows = _with_row(earlier.rows, _site_row(tokens, learner), SITE_ROWS_MAX)
-            name = labels.get(learner.peer, learner.peer[:8])
+            name = names.labels.get(learner.peer) or names.id_of(learner.peer)
             self._sites[learner.peer] = SiteCurve(peer=learner.peer, name=name, rows=rows)
         recent = list(self._sites.values())[-SITES_MAX:]
         rows_max = ALL_SITE_ROWS_MAX // max(1, len(recent))

@@ -17,7 +17,7 @@ from typing import Annotated, Any, NamedTuple
 from pydantic import BaseModel, ConfigDict, Field, PlainSerializer, Strict, ValidateAs, ValidationError
 
 from geo_diloco.common.observability import Counters
-from geo_diloco.common.peer_names import name_in
+from geo_diloco.common.peer_names import PeerNames, name_in
 from geo_diloco.common.wording import text_of
 from geo_diloco.errors import RemoteProtocolError
 from geo_diloco.manifest import RunRules, ScriptSpec
@@ -500,6 +500,7 @@ class RunStatus(_StatusModel):
     sites: list[SiteCurve] = []  # of the largest contributors
     changes: list[ChangeInfo] = []
     names: dict[str, str] = {}  # what to call the servers, the electors and some learners, by their own claims
+    machines: dict[str, str] = {}  # the id of each peer's machine, unless that is the start of the peer's own
     learning_rate: float | None = None  # of the manifest's schedule, now
     tokens_total: int = 0
     epoch: float | None = None  # passes over the corpus so far, if its size is known
@@ -574,8 +575,12 @@ class RunStatus(_StatusModel):
         """The newest held-out loss, or None if there is none or a rollback has discarded the weights it measured."""
         return self.heldout[-1].loss if self.heldout and self.heldout[-1].seq >= self.rollback else None
 
+    @property
+    def peer_names(self) -> PeerNames:
+        return PeerNames(self.names, self.machines)
+
     def name_of(self, learner: LearnerInfo) -> str:
-        return self.names.get(learner.peer) or name_in(learner.host) or learner.peer[:8]
+        return self.names.get(learner.peer) or name_in(learner.host) or self.peer_names.id_of(learner.peer)
 
     @property
     def has_end(self) -> bool:

@@ -50,9 +50,10 @@ def _unknown_peers_warning(status: RunStatus, requirement: str) -> str:
     if not peers:
         return ""
     version = printable(status.version[:20]) or FIRST_VERSION
+    ids = sorted(set(map(status.peer_names.id_of, peers)))
     return (
         f"{requirement}, which ejects older peers. The syncer has {version} and does not report the releases of its "
-        f"peers, so check `geo-diloco --version` on these: {_list_text([peer[:8] for peer in sorted(peers)])}"
+        f"peers, so check `geo-diloco --version` on these: {_list_text(ids)}"
     )
 
 
@@ -61,7 +62,7 @@ def _peer_text(peer: OlderPeerInfo, status: RunStatus) -> str:
     if status.election is not None:
         hosts |= {each.peer: each.host for each in status.election.standbys or ()}
     where = f" on {hosts[peer.peer][:60]}" if hosts.get(peer.peer) else ""
-    return f"{peer.peer[:8]} ({peer.version[:20]}{where})"
+    return f"{status.peer_names.id_of(peer.peer)} ({peer.version[:20]}{where})"
 
 
 def _list_text(names: Sequence[str]) -> str:

@@ -6,7 +6,6 @@ import asyncio
 import time
 from pathlib import Path
 
-from geo_diloco.common.peer_names import with_names
 from geo_diloco.errors import ConfigError, GeoDilocoError, RunDirError, TransferError
 from geo_diloco.manifest import PeerId, RunManifest
 from geo_diloco.node.addresses.settings import read_ports
@@ -31,7 +30,7 @@ def hand_over(run_dir: Path, *, to: str = "", limit_s: float | None = None) -> s
 
     Args:
         run_dir: The folder of the founder or standby that is currently the syncer.
-        to: The successor's name, or a prefix of its peer id. By default the syncer chooses a standby.
+        to: The successor's name or id, as `status` shows them. By default the syncer chooses a standby.
         limit_s: How long to wait for the syncer to step down, in seconds. The default is four leases, and at least 60.
 
     Returns:
@@ -97,18 +96,14 @@ def _unreachable_error(root: Path, failure: TransferError) -> GeoDilocoError:
 
 
 def _successor(to: str, status: RunStatus) -> PeerId | None:
-    """Return the standby that has the name `to`, or else whose id starts with it. None if it is empty."""
+    """Return the standby of the machine with the name or id `to`, or None if that is empty."""
     if not to:
         return None
     standbys = [each.peer for each in status.election.standbys or ()] if status.election else []
-    named = [peer for peer in (status.peer, *standbys) if status.names.get(peer) == to]
-    if status.peer in named or (not named and status.peer.startswith(to)):
+    found = status.peer_names.find(to, [*standbys, status.peer])[0]
+    if found == status.peer:
         raise ConfigError(f"--to {to}: that is this peer itself, which is already the syncer; name a standby")
-    found = named or [peer for peer in standbys if peer.startswith(to)]
-    if len(found) != 1:
-        names = with_names(", ".join(peer[:8] for peer in standbys), status.names, keeps_ids=True) or "none"
-        raise ConfigError(f"--to {to}: matches {len(found)} standbys instead of one; choose from: {names}")
-    return PeerId(found[0])
+    return found
 
 
 async def _wait_handed_over(session: Session, url: str, answer: str, limit_s: float, elected_s: float) -> str:
@@ -120,7 +115,7 @@ async def _wait_handed_over(session: Session, url: str, answer: str, limit_s: fl
                 has_stepped_down, deadline = True, time.monotonic() + elected_s
             if served := status.served_by:
                 where = f" at {served.address}" if served.address else ""
-                return f"handed over: {with_names(served.peer[:8], status.names)} serves{where}"
+                return f"handed over: {status.peer_names.in_text(served.peer[:8])} serves{where}"
         await asyncio.sleep(POLL_S)
     if has_stepped_down:
         return "handed over, but no new syncer has been elected yet: see `geo-diloco status`"

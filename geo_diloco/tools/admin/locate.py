@@ -11,9 +11,11 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
-from functools import partial
+from functools import partial, reduce
+from operator import or_
 from typing import Any, TypeVar
 
+from geo_diloco.common.peer_names import PeerNames
 from geo_diloco.errors import DirectoryError, RefusedError
 from geo_diloco.manifest import PeerId
 from geo_diloco.node.search import (
@@ -47,6 +49,10 @@ class LocatedPeer:
     """The peer's base URL, pinned to the peer id in its status."""
     status: RunStatus
     raw_status: dict[str, Any] = field(default_factory=dict)
+
+
+def names_known_to(peers: Iterable[LocatedPeer]) -> PeerNames:
+    return reduce(or_, (each.status.peer_names for each in peers), PeerNames({}, {}))
 
 
 def syncer_rank(status: RunStatus) -> tuple[int, int, bool]:

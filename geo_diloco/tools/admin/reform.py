@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from geo_diloco.common.peer_names import with_names
+from geo_diloco.common.peer_names import PeerNames
 from geo_diloco.errors import ConfigError, DirectoryError, RefusedError, RemoteProtocolError, TransferError
 from geo_diloco.manifest import BranchId, Digest, PeerId, Seq, Term
 from geo_diloco.node.search import POLL_S
@@ -24,7 +24,7 @@ from geo_diloco.runtime.net.client import fetch_entries, plain_text
 from geo_diloco.runtime.wire.signed import Signed, open_entry, seal_entry
 from geo_diloco.runtime.wire.status import ElectionInfo, ElectorInfo, HeadRow, OfferInfo
 from geo_diloco.runtime.wire.urls import address_from_url
-from geo_diloco.tools.admin.locate import LocatedPeer
+from geo_diloco.tools.admin.locate import LocatedPeer, names_known_to
 from geo_diloco.tools.admin.owner import (
     FIND_S,
     RECHECK_S,
@@ -128,7 +128,7 @@ def reform(
 
     Args:
         where: The folder of a founder or standby, or the run's invite.
-        electors: Prefixes of the new electors' peer ids, or `["all-live"]` to choose among all online peers.
+        electors: The new electors' names or ids, or `["all-live"]` to choose among all online peers.
         key: The owner's `key.pem`. Defaults to the one in the folder, and is required with an invite.
         contacts: Addresses of peers, as `HOST:PORT`, to try if no bootstrap answers.
         dry_run: Whether to return the plan without applying it.
@@ -172,8 +172,7 @@ async def _reform(
                 f"{present} of {plan.num_old} electors are online, which is a majority: the run needs no "
                 "reform, which would discard durable commits; use --force to do it anyway"
             )
-        names = {peer: name for report in verified.values() for peer, name in report.status.names.items()}
-        text = with_names(plan.text(), names, keeps_ids=True)
+        text = names_known_to(verified.values()).in_text(plan.text(), keeps_ids=True)
         if dry_run:
             return text
         if not await asyncio.to_thread(confirm, text):
@@ -203,7 +202,7 @@ def _syncer_claim(report: PeerReport) -> str:
     if report.status.role != "syncer" or lease_ms is None or lease_ms <= 0:
         return ""
     here, num = len(_reported_online(report)), len(election.roster)
-    name = with_names(report.status.peer[:8], report.status.names)
+    name = report.status.peer_names.in_text(report.status.peer[:8])
     return f"{name} serves the run, and {here} of {num} electors answer it, a majority"
 
 
@@ -355,7 +354,7 @@ def _make_plan(
     roster = (
         _all_live(present, one_machine=one_machine)
         if list(electors) == [ALL_LIVE]
-        else _match_electors(electors, present)
+        else _match_electors(electors, present, names_known_to(reports.values()))
     )
     heads = [each.head for each in roster if each.head is not None]
     if not heads:
@@ -407,19 +406,14 @@ def _all_live(present: Mapping[PeerId, LiveElector], *, one_machine: bool) -> li
     return [each for each in present.values() if each.elector in chosen]
 
 
-def _match_electors(electors: Sequence[str], present: Mapping[PeerId, LiveElector]) -> list[LiveElector]:
-    here = ", ".join(peer[:8] for peer in present)
-    chosen: dict[PeerId, LiveElector] = {}
-    for name in electors:
-        found = [each for peer, each in present.items() if name and peer.startswith(name)]
-        if len(found) != 1:
-            raise ConfigError(
-                f"--electors {name}: matches {len(found)} peers; name exactly one of those online: {here}"
-            )
-        chosen[found[0].elector.peer] = found[0]
+def _match_electors(
+    electors: Sequence[str], present: Mapping[PeerId, LiveElector], names: PeerNames
+) -> list[LiveElector]:
+    """Of a machine with several peers, choose the one that can serve, which comes first in `present`."""
+    chosen = dict.fromkeys(names.find(each, present)[0] for each in electors)
     if not 1 <= len(chosen) <= ELECTORS_MAX:
-        raise ConfigError(f"--electors: name 1 to {ELECTORS_MAX} of the peers that are online: {here}")
-    return list(chosen.values())
+        raise ConfigError(f"--electors: name 1 to {ELECTORS_MAX} of the machines that are online")
+    return [present[each] for each in chosen]
 
 
 # ---- signing and sending -----------------------------------------------------------------------------------------
@@ -479,7 +473,7 @@ async def _wait_for_new_syncer(finder: VerifyingFinder, run: OwnedRun, plan: Ref
         for each in await finder.answers():
             serves = each.status.lineage >= plan.lineage and each.status.role == "syncer"
             if serves and isinstance(await finder.claim_error(each), KeyNotProven | None):
-                name = with_names(each.status.peer[:8], each.status.names)
+                name = each.status.peer_names.in_text(each.status.peer[:8])
                 return f"reformed: {name} serves the run from entry {plan.parent[0].seq} on"
         await _send_reform(finder, run, plan, signed)
         await asyncio.sleep(1.0)

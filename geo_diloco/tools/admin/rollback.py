@@ -200,7 +200,7 @@ async def _cancel(run: OwnedRun) -> None:
         version = syncer.status.version or FIRST_VERSION
         if is_before(version, CANCEL_SINCE):
             raise RefusedError(
-                f"the syncer {syncer.status.peer[:8]} has geo-diloco {version}, and --cancel needs {CANCEL_SINCE}",
+                f"the syncer has geo-diloco {version}, and --cancel needs {CANCEL_SINCE}",
                 remedy="the syncer must upgrade: start it again with this release, and repeat the command",
             )
         try:
@@ -236,7 +236,7 @@ async def _status_of(finder: VerifyingFinder, run: OwnedRun, peer: PeerId, limit
         await asyncio.sleep(POLL_S)
     if run.folder is not None and is_held(run.folder):
         raise RunDirError(
-            f"peer {peer[:8]} does not answer: {finder.why_not}",
+            f"this folder's peer does not answer: {finder.why_not}",
             remedy="it may be starting or busy; repeat the command if `geo-diloco status` shows no rollback",
         )
     raise RunDirError("this folder's peer has stopped", remedy="start it again, and repeat the command")

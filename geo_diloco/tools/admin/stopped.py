@@ -110,6 +110,7 @@ def stopped_status(folder: RunDir) -> RunStatus | None:
         sites=summary.sites,
         changes=summary.changes,
         names=summary.names,
+        machines=summary.machines,
         heldout_measured_by=newest_evaluators(folder, ledger.heldout),
         progress=commit.progress if commit else current.progress,
         heldout=[LossRow(seq, loss, 0.0) for seq, loss in ledger.heldout],

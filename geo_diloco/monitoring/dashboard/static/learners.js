@@ -1,6 +1,6 @@
 // The table of learners. It holds one page of rows, however large the run is.
 
-import { bitRate, byId, compact, decimal, element, fill, integer, note, percent, shortId, unitOf } from "./text.js";
+import { bitRate, byId, compact, decimal, element, fill, integer, machineId, note, percent, unitOf } from "./text.js";
 
 const PAGE_SIZE = 10;
 const CONTRIBUTORS_MAX = 1024; // a status omits former learners beyond this number
@@ -8,7 +8,7 @@ const detail = (text) => element("p", { class: "note detail" }, text ?? "");
 const COLUMNS = [
   ["name", "Learner", (row) => [
     element("bdi", { class: "name", title: row.name }, row.name),
-    note(row.name === row.host ? shortId(row.peer) : ""),
+    note(row.name === row.host ? row.id : ""),
   ]],
   ["share", "Contribution", (row) => [
     element("progress", { value: row.share, "aria-hidden": true }),
@@ -32,10 +32,12 @@ export function showLearners(status, isStale) {
   const total = status.contributors.length < CONTRIBUTORS_MAX ? listed : Math.max(listed, status.tokens_total);
   const uses = new Map();
   for (const { host } of peers) uses.set(host, (uses.get(host) ?? 0) + 1);
-  const nameOf = ({ host, peer }) => (!host ? shortId(peer) : uses.get(host) > 1 ? `${host} · ${shortId(peer)}` : host);
+  const idOf = (peer) => machineId(peer, status.machines);
+  const nameOf = ({ host, peer }) => (!host ? idOf(peer) : uses.get(host) > 1 ? `${host} · ${idOf(peer)}` : host);
   view.rows = peers.map((each) => ({
     ...each,
     ...stateOf(each, standings.get(each.peer), status.finished, isStale),
+    id: idOf(each.peer),
     name: nameOf(each),
     share: each.tokens_merged / total,
   }));
@@ -65,7 +67,7 @@ function compare(first, second) {
 
 function draw() {
   const query = byId("filter").value.trim().toLowerCase();
-  const rows = view.rows.filter((row) => `${row.name} ${row.peer} ${row.state}`.toLowerCase().includes(query));
+  const rows = view.rows.filter((row) => `${row.name} ${row.id} ${row.peer} ${row.state}`.toLowerCase().includes(query));
   const lastPage = Math.max(0, Math.ceil(rows.length / PAGE_SIZE) - 1);
   view.page = Math.min(view.page, lastPage);
   const start = view.page * PAGE_SIZE;

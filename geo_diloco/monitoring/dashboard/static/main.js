@@ -3,7 +3,7 @@
 import { showCharts } from "./charts.js";
 import { showLearners } from "./learners.js";
 import {
-  NONE, byId, compact, decimal, duration, element, fill, integer, note, percent, plain, sentence, shortId, significant,
+  NONE, byId, compact, decimal, duration, element, fill, integer, machineId, note, percent, plain, sentence, shortId, significant,
   unitOf, withCode,
 } from "./text.js";
 
@@ -139,8 +139,8 @@ function fragmentsByServer(syncer, collectors, versions) {
   return new Map([[syncer.peer, own], ...collectors.map((each) => [each.peer, each.fragments])]);
 }
 
-function showElection({ served_by: syncer, election, finished, collectors, versions, names }, failover, isStale) {
-  const nameOf = (peer) => (Object.hasOwn(names, peer) ? names[peer] : shortId(peer));
+function showElection({ served_by: syncer, election, finished, collectors, versions, names, machines }, failover, isStale) {
+  const nameOf = (peer) => (Object.hasOwn(names, peer) ? names[peer] : machineId(peer, machines));
   const serving = syncer && `${nameOf(syncer.peer)} at ${syncer.address} ${isStale ? "served" : "serves"} the run.`;
   fill("syncer", finished ? "The run has ended." : serving || "No peer is serving.");
   const lacking = failover.is_expected ? ["Failover is not possible", "warn"] : ["No standby", ""];
@@ -157,11 +157,11 @@ function showElection({ served_by: syncer, election, finished, collectors, versi
     }
   }
   const merges = isStale ? new Map() : fragmentsByServer(syncer, collectors, versions);
-  const items = [...peers.values()].slice(0, PEERS_SHOWN).map(({ peer, host, address, roles, here }) => {
+  const items = [...peers.values()].slice(0, PEERS_SHOWN).map(({ peer, address, roles, here }) => {
     const heading = `${nameOf(peer)} · ${roles.join(", ")}${here === false ? " · not connected" : ""}`;
     const fragments = merges.get(peer) ?? [];
     const merging = fragments.length && `merges fragment${fragments.length > 1 ? "s" : ""} ${fragments.join(", ")}`;
-    return element("li", {}, heading, note([shortId(peer), address, host && `machine ${shortId(host)}`, merging].filter(Boolean).join(" · ")));
+    return element("li", {}, heading, note([machineId(peer, machines), address, merging].filter(Boolean).join(" · ")));
   });
   if (peers.size > PEERS_SHOWN) items.push(element("li", {}, `and ${peers.size - PEERS_SHOWN} more`));
   fill("electors", ...items);

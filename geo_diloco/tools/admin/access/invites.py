@@ -78,14 +78,11 @@ async def _rotate(owner: OwnerFolder, *, keep_connected: bool) -> dict[str, Any]
     notes = ["check the kept peers, and `geo-diloco revoke` any that you do not know"] if policy.kept else []
     if owner.manifest.admission != "token":
         notes.append("this run is open: anyone who knows its address can still train")
-    return {
-        "state": state,
-        "serial": owner.policy.serial,
+    return publisher.outcome(state, notes) | {
         "invite": invite,
         "learner_invite": learner_invite,
         "kept": [asdict(each) for each in policy.kept],
         "dropped": sorted(dropped),
-        "notes": notes,
     }
 
 
@@ -103,7 +100,7 @@ async def _enable(owner: OwnerFolder, *, tls: bool, roles: bool) -> dict[str, An
                     f"roles are now on, and the old invite admits only learners. Standbys that keep their place: "
                     f"{kept}. Other standbys need the new invite in {owner.folder.invite}"
                 )
-        return {"state": await publisher.publish(replace(policy, tls=policy.tls or tls)), "notes": notes}
+        return publisher.outcome(await publisher.publish(replace(policy, tls=policy.tls or tls)), notes)
 
 
 def _rotated_policy(publisher: PolicyPublisher, *, keep_connected: bool) -> AccessPolicy:

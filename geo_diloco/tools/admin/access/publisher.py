@@ -10,7 +10,7 @@ import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
-from typing import Literal
+from typing import Any, Literal
 
 from geo_diloco.common.wording import text_of
 from geo_diloco.errors import ConfigError, DirectoryError, RefusedError, RemoteProtocolError, TransferError
@@ -25,7 +25,7 @@ from geo_diloco.runtime.wire.authorization import Principal
 from geo_diloco.runtime.wire.signed import open_amendment, seal_amendment
 from geo_diloco.runtime.wire.status import RunStatus
 from geo_diloco.tools.admin.access.folder import OwnerFolder
-from geo_diloco.tools.admin.locate import LocatedPeer
+from geo_diloco.tools.admin.locate import LocatedPeer, names_known_to
 from geo_diloco.tools.admin.owner import FIND_S, VerifyingFinder, open_finder, send_order
 
 DURABLE_S = 45.0
@@ -54,6 +54,11 @@ class PolicyPublisher:
         statuses = [self.syncer] if self.syncer else [each.status for each in self.servers]
         peers = [peer for each in statuses if each.access for peer in each.access.peers]
         return {PeerId(each.peer): Rights(**each.model_dump()) for each in peers}
+
+    def outcome(self, state: Delivery, notes: list[str]) -> dict[str, Any]:
+        """Return what the results of the access commands have in common."""
+        machines = names_known_to(self.servers).machines
+        return {"state": state, "serial": self.owner.policy.serial, "machines": machines, "notes": notes}
 
     async def wait_until(self, condition: Callable[[], bool], limit_s: float) -> bool:
         """Refresh until the condition holds, and return whether it does. `limit_s` is scaled with the lease."""

@@ -15,13 +15,15 @@ from geo_diloco.protocol.access import PARDONS_MAX, Pardon, Rights
 from geo_diloco.protocol.ballots import majority
 from geo_diloco.tools.admin.access.folder import OwnerFolder, owner_folder
 from geo_diloco.tools.admin.access.publisher import Delivery, PolicyPublisher, publishing
+from geo_diloco.tools.admin.locate import names_known_to
 
 RETIRE_S = 30.0
+ID_PREFIX_MIN = 4
 _FORCE_HINT = "use --force, and then `geo-diloco reform RUN_DIR --electors all-live` if no syncer is elected"
 
 
 def revoke(run_dir: Path, target: str, *, force: bool = False, contacts: Sequence[str] = ()) -> dict[str, Any]:
-    """Revoke one peer, given by id prefix, or all holders of a named invite.
+    """Revoke one machine, given by its name or id, or all holders of a named invite.
 
     Unless `force` is set, peers that the run depends on first stop being the syncer or electors.
     """
@@ -50,13 +52,13 @@ def pardon(run_dir: Path, target: str, *, contacts: Sequence[str] = ()) -> dict[
 async def _revoke(owner: OwnerFolder, target: str, *, force: bool) -> dict[str, Any]:
     async with publishing(owner) as publisher:
         peers, keys = _resolve(publisher, target)
-        if owner.manifest.founder in peers:
+        if not (keys or peers):
             raise ConfigError(f"{target} is the founder, whose key owns the run; stop it with `geo-diloco leave`")
         rights = publisher.rights()
         state, affected = await _publish_revocation(publisher, peers, keys, force=force)
     notes = _rejoin_notes(owner, rights.get(peers[0]) if peers else None, is_peer=bool(peers))
     name = target if keys else None
-    return {"state": state, "serial": owner.policy.serial, "peers": sorted(affected), "name": name, "notes": notes}
+    return publisher.outcome(state, notes) | {"peers": sorted(affected), "name": name}
 
 
 async def _publish_revocation(
@@ -91,7 +93,7 @@ async def _pardon(owner: OwnerFolder, target: str) -> dict[str, Any]:
         )
         state = await publisher.publish(policy)
     name, notes = target if keys else None, ["a peer that has exited must join again, with a valid invite"]
-    return {"state": state, "serial": owner.policy.serial, "peers": peers, "name": name, "notes": notes}
+    return publisher.outcome(state, notes) | {"peers": peers, "name": name}
 
 
 def _id_of_suspect(publisher: PolicyPublisher, target: str) -> str:
@@ -111,28 +113,26 @@ def _id_of_suspect(publisher: PolicyPublisher, target: str) -> str:
 
 
 def _resolve(publisher: PolicyPublisher, target: str) -> tuple[list[PeerId], list[str]]:
-    """Return either one peer, or the keys of the invites with that name, oldest first."""
+    """Return either one machine's peers without the founder, or the keys of the invites so named, oldest first."""
     owner = publisher.owner
-    if re.fullmatch(r"[0-9a-f]{64}", target):
-        return [PeerId(target)], []
     if keys := [each.key for each in owner.invites if each.name == target]:
         return [], keys
-    known: set[str] = {owner.manifest.founder, *owner.policy.revoked_peers, *publisher.rights()}
+    names = names_known_to(publisher.servers)
+    known: set[str] = {owner.manifest.founder, *owner.policy.revoked_peers, *publisher.rights(), *names.machines}
     known.update(each.peer for each in owner.policy.kept)
     for status in (each.status for each in publisher.servers):
-        known.update([status.peer], status.election.roster if status.election else ())
+        known.update([status.peer], status.names, status.election.roster if status.election else ())
         known.update([each.peer for each in status.learners], [each.peer for each in status.standings])
-    found = [PeerId(peer) for peer in known if len(target) >= 4 and peer.startswith(target)]
-    if len(found) > 1:
-        raise ConfigError(f"{target} matches {len(found)} peers; give the full id from `geo-diloco status --json`")
-    if not found:
-        ids = (
-            "`geo-diloco status --verbose` shows peer ids"
-            if publisher.servers
-            else "no peer answers, so give a full peer id"
-        )
+    found = names.matching(target, sorted(known))
+    is_too_short = len(target) < ID_PREFIX_MIN and target not in names.labels.values()
+    if re.fullmatch(r"[0-9a-f]{64}", target):  # of a peer that nobody remembers, or of a group's member
+        found = list(dict.fromkeys((*found, target)))
+    elif is_too_short or not found:
+        ids = "`geo-diloco status --verbose` shows ids" if publisher.servers else "no peer answers, so give a full id"
         raise ConfigError(f"{target[:40]!r} names no invite or peer: `geo-diloco access RUN_DIR` lists invites; {ids}")
-    return found, []
+    else:
+        found = list(names.find(target, found))
+    return [PeerId(each) for each in found if each != owner.manifest.founder], []
 
 
 async def _retire(publisher: PolicyPublisher, peers: Collection[PeerId]) -> None:
@@ -154,8 +154,8 @@ async def _retire(publisher: PolicyPublisher, peers: Collection[PeerId]) -> None
     standbys = {each.peer for each in syncer.election.standbys or ()}
     if syncer.peer in peers and standbys.issubset(peers):
         raise ConfigError(
-            f"{syncer.peer[:8]} is the syncer and nobody can take over, so nothing was revoked: start the founder or "
-            f"a standby and try again, or {_FORCE_HINT}"
+            f"{syncer.peer_names.id_of(syncer.peer)} is the syncer and nobody can take over, so nothing was revoked: "
+            f"start the founder or a standby and try again, or {_FORCE_HINT}"
         )
     retiring = {syncer.peer, *standbys, *syncer.election.roster}
     if retiring.isdisjoint(peers):
