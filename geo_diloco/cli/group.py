@@ -122,7 +122,7 @@ def _table(found: Sequence[Mapping[str, Any]]) -> str:
     from geo_diloco.common.observability import printable
     from geo_diloco.groups.folder import SHORT_ID
 
-    rows = [("ID", "NAME", "DEVICE", "RUNS", "TOKENS", "TRUSTED", "PEERS", "STATE")]
+    rows = [("ID", "NAME", "DEVICE", "RUNS", "TOKENS", "TRUSTED", "STATE")]
     for each in found:
         state = f"{each['state']}: {each['detail']}" if each["detail"] else each["state"]
         if each["holds_model"]:
@@ -133,9 +133,7 @@ def _table(found: Sequence[Mapping[str, Any]]) -> str:
             state += f"; it {each['standby_obstacle']}"
         counts = str(each["runs"]), f"{each['tokens']:,}"
         trusted = "yes" if each["trusted"] else "no"
-        newest = each["peers"][-2:] if each["trusted"] else each["peers"][-1:]  # its learner and its standby
-        peers = ",".join(peer[:SHORT_ID] for peer in newest) or "-"
-        rows.append((each["id"][:SHORT_ID], each["name"], each["device"], *counts, trusted, peers, state))
+        rows.append((each["id"][:SHORT_ID], each["name"], each["device"], *counts, trusted, state))
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     return "\n".join(printable("  ".join(map(str.ljust, row, widths)).rstrip()) for row in rows)
 

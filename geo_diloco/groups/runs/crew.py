@@ -10,6 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from geo_diloco.common.machine_settings import NO_HOST
+from geo_diloco.common.peer_names import MACHINE_CHARACTERS
 from geo_diloco.config import PeerConfig
 from geo_diloco.errors import DirectoryError, RemoteProtocolError
 from geo_diloco.groups.folder import MemberRecord, MemberSighting, RunCopy, why_no_standby
@@ -21,7 +22,6 @@ from geo_diloco.groups.runs.progress import MachineProgress
 from geo_diloco.groups.site import GpuLearners
 from geo_diloco.manifest import RunManifest
 from geo_diloco.monitoring.problems import silent_learners
-from geo_diloco.node.folder.credentials import LEARNER_INVITE_NAME
 from geo_diloco.node.folder.rundir import RunDir, is_held
 from geo_diloco.protocol.access import AccessRole
 from geo_diloco.runtime.discovery.contacts import Contacts, read_contacts, write_contacts
@@ -35,9 +35,12 @@ LEARNER_FOLDER = "peer-1"
 CREDIT_EVERY_S = 10.0
 
 
-def direct_invite(text: str) -> str:
+def _new_invite(run_dir: Path, role: AccessRole, stem: str) -> str:
     """Leave out the bootstraps, which an older member would wait for. The contacts name the relays anyway."""
-    return replace(Invite.parse(text), bootstraps=(), bootstrap_urls=()).to_string()
+    from geo_diloco.tools.admin.access.invites import create_invite
+
+    invite = Invite.parse(create_invite(run_dir, role=role, name=f"{stem}-{secrets.token_hex(4)}")["invite"])
+    return replace(invite, bootstraps=(), bootstrap_urls=()).to_string()
 
 
 class OwnLearner:
@@ -49,6 +52,7 @@ class OwnLearner:
         """Why it has not been asked to join."""
         self._name = member_name(config)
         self._device = ""
+        self._machine = ""
         self._process = GpuLearners(config.model_copy(update={"elector": False, "dht_host": NO_HOST}), on_output)
 
     @property
@@ -57,18 +61,22 @@ class OwnLearner:
             return MemberState.SKIPPED if self.outcome.failure else MemberState.IDLE
         return MemberState.RESTING if self.why_idle else self._process.state
 
-    def follow(self, run: str, invite: str, founder_folder: Path) -> None:
+    def follow(self, run: str, founder: str, founder_folder: Path) -> None:
+        """Have it join with an invite whose name says that it is on the machine of the peer `founder`."""
         process = self._process
         folder = founder_folder / LEARNER_FOLDER
         self.outcome = self.outcome or process.poll()
         if not (process.run or self.why_idle or is_held(folder)):  # that of a killed command may still be leaving
-            process.join(run, JoinOrder(invite=direct_invite(invite), run_dir=folder))
+            self._machine = founder[:MACHINE_CHARACTERS]
+            invite = _new_invite(founder_folder, "learner", f"owner-{self._machine}")
+            process.join(run, JoinOrder(invite=invite, run_dir=folder))
 
     def begin(self) -> None:
         self._process.begin()
 
     def progress(self, status: RunStatus) -> MachineProgress:
-        peers = {each.peer for each in status.access.peers if each.name == LEARNER_INVITE_NAME} if status.access else ()
+        rights = status.access.peers if status.access else ()
+        peers = {each.peer for each in rights if each.name.startswith(f"owner-{self._machine}-")}
         prefix = f"{self._name} ("
         own = [each for each in status.learners if each.peer in peers and each.host.startswith(prefix)]
         failure = self.outcome and self.outcome.failure
@@ -220,13 +228,10 @@ class GroupCrew:
         return self.run in seen.kept or not self.why_no_standby(member, seen)
 
     def _invites(self, role: AccessRole, issued: Mapping[str, str], keys: list[str]) -> dict[str, str]:
-        from geo_diloco.tools.admin.access.invites import create_invite
-
         rights = self._rights()
         invites = {key: text for key, text in issued.items() if invite_stem(role, key) in rights}
         for key in (each for each in keys if each not in invites):
-            name = f"{invite_stem(role, key)}-{secrets.token_hex(4)}"
-            invites[key] = direct_invite(create_invite(self._run_dir, role=role, name=name)["invite"])
+            invites[key] = _new_invite(self._run_dir, role, invite_stem(role, key))
         return invites
 
     def _note_peers(self, status: RunStatus, *, is_shared: bool) -> None:

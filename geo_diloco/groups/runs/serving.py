@@ -258,7 +258,7 @@ class ServedRun:
     def _follow_own(self, own: OwnLearner, founder: Founder, status: RunStatus, *, has_help: bool) -> MemberState:
         if not (has_help or status.finished):
             own.why_idle = ""
-        own.follow(founder.info.run, founder.info.learner_invite, founder.run_dir)
+        own.follow(founder.info.run, founder.info.peer, founder.run_dir)
         if self._crew is None and own.outcome is not None and not (own.outcome.is_finished or status.finished):
             raise own.outcome.failure or UserError(f"this machine's learner was told to leave; {RESUME}")
         return own.state
