@@ -9,7 +9,6 @@ import typer
 
 from geo_diloco.cli import options
 from geo_diloco.cli.monitor.notices import keep_talking
-from geo_diloco.cli.monitor.status_text import amended_lines
 from geo_diloco.cli.options import answer, say
 from geo_diloco.cli.runs import OWNER, SERVERS, RunArgument, locate
 from geo_diloco.errors import ConfigError
@@ -35,6 +34,7 @@ def amend(
 
     If connected peers are too old for the change, it names them and, on a terminal, asks first.
     """
+    from geo_diloco.cli.monitor.status_text import amended_lines
     from geo_diloco.node import amend as order
 
     shown = []

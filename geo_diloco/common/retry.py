@@ -1,9 +1,11 @@
-"""Exponential backoff for retries."""
+"""Exponential backoff for retries, and the cancelling of attempts that are no longer needed."""
 
 from __future__ import annotations
 
 import asyncio
 import random
+from collections.abc import Collection
+from typing import Any
 
 DISK_RETRY_S = 1.0
 """The pause before a failed write to the run folder is repeated."""
@@ -25,3 +27,10 @@ class Backoff:
 
     async def wait(self) -> None:
         await asyncio.sleep(self.next_s())
+
+
+async def cancel_all(tasks: Collection[asyncio.Future[Any]]) -> None:
+    """Cancel the tasks and wait for them to end, ignoring their errors."""
+    for task in tasks:
+        task.cancel()
+    await asyncio.gather(*tasks, return_exceptions=True)

@@ -9,9 +9,10 @@ from contextlib import suppress
 from typing import Any
 
 from geo_diloco.common.proxies import ProxyError
+from geo_diloco.common.retry import cancel_all
 from geo_diloco.errors import InviteError, RefusedError, RemoteProtocolError, TransferError
 from geo_diloco.groups.membership import MemberFolder
-from geo_diloco.node.search import all_answers, cancel_all, listed_over_http, try_peer
+from geo_diloco.node.search import all_answers, listed_over_http, try_peer
 from geo_diloco.runtime.net.client import Session, fetch_manifest, fetch_status, known_relays, post_check_in
 from geo_diloco.runtime.net.relay import RelayDownError, RelayRefusedError
 from geo_diloco.runtime.net.relay_watch import probe_relay, silence_text

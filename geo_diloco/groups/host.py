@@ -12,6 +12,7 @@ from typing import Any
 
 from geo_diloco.common.proxies import ConnectError
 from geo_diloco.common.relay_address import parse_relays
+from geo_diloco.common.retry import cancel_all
 from geo_diloco.errors import ConfigError, RunDirError
 from geo_diloco.groups.folder import (
     MEMBERS_MAX,
@@ -25,7 +26,6 @@ from geo_diloco.groups.folder import (
 )
 from geo_diloco.groups.member import SEARCH_S
 from geo_diloco.node.api.thread import NodeThread
-from geo_diloco.node.search import cancel_all
 from geo_diloco.runtime.discovery.addresses import wildcard_socket
 from geo_diloco.runtime.net.port_mapping import UpnpRouter
 from geo_diloco.runtime.net.relay import RelayRefusedError

@@ -23,6 +23,7 @@ from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any, TypeVar
 
+from geo_diloco.common.retry import cancel_all
 from geo_diloco.config import PeerConfig, default_root
 from geo_diloco.errors import DirectoryError, RefusedError, RemoteProtocolError, TransferError
 from geo_diloco.manifest import PeerId, RunId
@@ -30,7 +31,7 @@ from geo_diloco.node.addresses.settings import directory_addresses, read_ports, 
 from geo_diloco.node.folder.founding import default_roots
 from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.runtime.bootstrap.fallback import FallbackDirectory, PeerDirectory
-from geo_diloco.runtime.bootstrap.http_directory import BootstrapClient, HttpDirectory
+from geo_diloco.runtime.bootstrap.http_directory import HttpDirectory
 from geo_diloco.runtime.discovery.addresses import DEFAULT_HTTP_PORT
 from geo_diloco.runtime.discovery.availability import has_dht, missing_dht_error
 from geo_diloco.runtime.discovery.contacts import Contacts, read_contacts
@@ -129,7 +130,7 @@ def is_findable(invite: Invite, known: Contacts) -> bool:
 
 
 async def open_directory(
-    run: RunId, bootstraps: Sequence[str], config: PeerConfig, on_status: OnStatus, *, client_mode: bool, **options: Any
+    bootstraps: Sequence[str], config: PeerConfig, on_status: OnStatus, *, client_mode: bool, **options: Any
 ) -> PeerDirectory:
     """Open the directory over the DHT, or else over HTTP. `options` go to `Directory.start`. Raises DirectoryError."""
     if has_dht() and uses_dht(config):
@@ -142,7 +143,7 @@ async def open_directory(
             if not (client_mode and any(map(is_bootstrap_url, bootstraps))):
                 raise
             on_status(f"using HTTP instead of the DHT: {error}")
-    return HttpDirectory(run, bootstraps, on_status)
+    return HttpDirectory(bootstraps, on_status)
 
 
 @asynccontextmanager
@@ -152,7 +153,7 @@ async def visited_directory(
     """Open the directory as a temporary client that publishes nothing."""
     with tempfile.TemporaryDirectory(prefix="geo-diloco-visit-") as folder:
         directory = await open_directory(
-            invite.run, invite.all_bootstraps, PeerConfig(), on_status, client_mode=True, state_dir=Path(folder)
+            invite.all_bootstraps, PeerConfig(), on_status, client_mode=True, state_dir=Path(folder)
         )
         try:
             directory.learn(known.maddrs)
@@ -164,13 +165,11 @@ async def visited_directory(
 
 async def listed_over_http(run: RunId, bootstraps: Sequence[str]) -> list[str]:
     """Return the base URLs of the servers that the bootstraps list. This spares the DHT, whose import loads torch."""
-    client = BootstrapClient(bootstraps)
+    directory = HttpDirectory(bootstraps)
     try:
-        return urls_of(directory_candidates(await client.find(run), CANDIDATES_MAX))
-    except DirectoryError:
-        return []
+        return urls_of(directory_candidates(await directory.find(run), CANDIDATES_MAX))
     finally:
-        await client.close()
+        await directory.close()
 
 
 # ---- queries
@@ -218,13 +217,6 @@ async def all_answers(candidates: Collection[K], ask: Callable[[K], Awaitable[T 
 
     await first_answer(candidates, collect)
     return {each: answer for each in candidates if (answer := answers.get(each)) is not None}
-
-
-async def cancel_all(tasks: Collection[asyncio.Future[Any]]) -> None:
-    """Cancel the tasks and wait for them to end, ignoring their errors."""
-    for task in tasks:
-        task.cancel()
-    await asyncio.gather(*tasks, return_exceptions=True)
 
 
 async def fetch_authority(

@@ -10,7 +10,6 @@ from typing import Annotated, Any
 import typer
 
 from geo_diloco.cli import options
-from geo_diloco.cli.monitor.status_text import status_text
 from geo_diloco.cli.options import answer
 from geo_diloco.cli.runs import RunArgument, locate
 from geo_diloco.errors import DirectoryError
@@ -25,6 +24,7 @@ def status(
 ) -> None:
     """Show a run's health, loss, time left and learners."""
     from geo_diloco.cli.monitor.notices import wait_notices
+    from geo_diloco.cli.monitor.status_text import status_text
     from geo_diloco.node import fetch_status
     from geo_diloco.runtime.wire.invite import parse_folder_or_invite
     from geo_diloco.tools.admin.status import LIMIT_S

@@ -3,13 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from geo_diloco.cli.wrapping import wrapped
+from geo_diloco.common.observability import printable
 from geo_diloco.errors import RemoteProtocolError
-
-if TYPE_CHECKING:
-    from geo_diloco.monitoring.health import Health
-    from geo_diloco.runtime.wire.status import ElectionInfo, RunStatus, SeatInfo, WaitInfo
+from geo_diloco.monitoring.changes import amended_settings, change_text, cooldown_seq, value_text
+from geo_diloco.monitoring.health import Health, assess
+from geo_diloco.monitoring.outlook import setback_lines, share_done, share_text, standby_advice
+from geo_diloco.monitoring.problems import bootstraps_silent_since, is_election_overdue
+from geo_diloco.monitoring.relay import load_text
+from geo_diloco.monitoring.report import report_lines, report_of
+from geo_diloco.runtime.discovery.directory import silence_text
+from geo_diloco.runtime.wire.status import ElectionInfo, RunStatus, SeatInfo, WaitInfo
+from geo_diloco.runtime.wire.urls import is_relayed
 
 STANDINGS_LISTED = 20
 RECENT_SHARE = 0.9
@@ -19,8 +26,6 @@ _REQUIRED = ("run", "name", "term", "seq", "finished", "progress", "commits", "t
 
 def status_text(raw: Mapping[str, Any], *, verbose: bool = True) -> str:
     """Format the result of `fetch_status`. Raises RemoteProtocolError if it is not a status."""
-    from geo_diloco.runtime.wire.status import RunStatus
-
     status = RunStatus.parse(raw, _REQUIRED)
     lines = status_lines(status, verbose=verbose)
     if skipped := sorted(raw.keys() & RunStatus.model_fields.keys() - status.model_fields_set):
@@ -30,12 +35,6 @@ def status_text(raw: Mapping[str, Any], *, verbose: bool = True) -> str:
 
 def status_lines(status: RunStatus, *, verbose: bool = True) -> list[str]:
     """Return the title, the verdict and the details. Raises RemoteProtocolError for numbers that are out of range."""
-    from geo_diloco.cli.wrapping import wrapped
-    from geo_diloco.common.observability import printable
-    from geo_diloco.monitoring.health import assess
-    from geo_diloco.monitoring.outlook import setback_lines
-    from geo_diloco.monitoring.report import report_lines, report_of
-
     try:
         title, *details = map(printable, _lines(status) if verbose else _plain_lines(status))
     except OverflowError as exc:
@@ -46,8 +45,6 @@ def status_lines(status: RunStatus, *, verbose: bool = True) -> list[str]:
 
 
 def verdict_lines(health: Health) -> list[str]:
-    from geo_diloco.common.observability import printable
-
     lines = [] if health.problems and health.state != "finished" else [f"{health.state}: {health.summary}"]
     for each in health.problems:
         lines += [f"{each.severity} ({each.code}): {each.cause}", f"  {each.remedy}"]
@@ -61,8 +58,6 @@ def verdict_lines(health: Health) -> list[str]:
 
 def _plain_lines(status: RunStatus) -> list[str]:
     """Return the default, non-verbose details: progress, loss, amendments and learners."""
-    from geo_diloco.monitoring.changes import amended_settings, change_text, cooldown_seq, value_text
-
     unit = status.unit if status.is_language_model or status.is_script_run else "tokens or samples"
     commits = "" if status.commits is None else f" in {status.commits:,} commits"
     lines = [*_title_lines(status), f"{status.tokens_total:,} {unit} merged{commits}", *_loss_lines(status)]
@@ -96,9 +91,6 @@ def _plan_lines(status: RunStatus) -> list[str]:
 
 def _relay_lines(status: RunStatus) -> list[str]:
     """Describe the reporting peer's relay, and name the servers behind any relay. Learners are marked in their rows."""
-    from geo_diloco.monitoring.relay import load_text
-    from geo_diloco.runtime.wire.urls import is_relayed
-
     lines = []
     if status.relay is not None:
         lines.append(f"relay {plain_text(status.relay.address)} {load_text(status, status.relay)}")
@@ -210,8 +202,6 @@ def _bytes_text(status: RunStatus) -> str:
 
 
 def _state(status: RunStatus) -> str:
-    from geo_diloco.monitoring.outlook import share_done, share_text
-
     if not status.finished:
         share = share_done(status.schedule, status.tokens_total, status.progress)
         return f"{share_text(share)} done" if status.has_end else "no end is set"
@@ -285,8 +275,6 @@ def _missing_lines(status: RunStatus, election: ElectionInfo) -> list[str]:
 
     Return nothing if the reporting peer follows another syncer, because it has no contact with the electors then.
     """
-    from geo_diloco.monitoring.problems import is_election_overdue
-
     seats = election.electors
     if not seats or (election.role != "syncer" and election.follows is not None):
         return []
@@ -321,8 +309,6 @@ def _standby_lines(status: RunStatus, election: ElectionInfo) -> list[str]:
         return [f"{'standby' if len(found) == 1 else 'standbys'} ready to take over: {names}"]
     if election.standbys is None or election.role != "syncer":
         return []
-    from geo_diloco.monitoring.outlook import standby_advice
-
     return ["no standby: nobody can take over from the syncer", f"  to add one, {standby_advice(status)}"]
 
 
@@ -336,9 +322,6 @@ def _unreachable_lines(election: ElectionInfo) -> list[str]:
 
 
 def _bootstrap_lines(status: RunStatus) -> list[str]:
-    from geo_diloco.monitoring.problems import bootstraps_silent_since
-    from geo_diloco.runtime.discovery.directory import silence_text
-
     if (since := bootstraps_silent_since(status)) is None:
         return []
     if not status.bootstraps.count:
@@ -436,8 +419,6 @@ def _bulk_lines(status: RunStatus) -> list[str]:
 
 def amended_lines(rules: Mapping[str, Any]) -> list[str]:
     """Return one line for each amended rule, with its value and the sequence number of the amendment."""
-    from geo_diloco.monitoring.changes import value_text
-
     return [
         f"{name} {plain_text(value_text(rule['value']))} (amended at seq {rule['amended_at']})"
         for name, rule in rules.items()
@@ -446,4 +427,4 @@ def amended_lines(rules: Mapping[str, Any]) -> list[str]:
 
 
 def plain_text(text: object) -> str:
-    return "".join(c if c.isprintable() else "?" for c in str(text))[:200]
+    return printable(str(text))[:200]

@@ -18,7 +18,7 @@ from typing import Protocol
 
 from torch import Tensor
 
-from geo_diloco.common.retry import DISK_RETRY_S, Backoff
+from geo_diloco.common.retry import DISK_RETRY_S, Backoff, cancel_all
 from geo_diloco.errors import (
     BlobError,
     DigestMismatch,
@@ -32,7 +32,6 @@ from geo_diloco.manifest import Digest, FragmentId, Version
 from geo_diloco.node.context import NodeContext
 from geo_diloco.node.resources.disk import failure_cause
 from geo_diloco.node.resources.preflight import check_update
-from geo_diloco.node.search import cancel_all
 from geo_diloco.protocol.access import Rights
 from geo_diloco.protocol.effects import (
     ApplyUpdate,

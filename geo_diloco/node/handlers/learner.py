@@ -16,7 +16,7 @@ from functools import partial
 
 from torch import Tensor
 
-from geo_diloco.common.retry import Backoff
+from geo_diloco.common.retry import Backoff, cancel_all
 from geo_diloco.common.wording import text_of
 from geo_diloco.errors import BlobError, ExcludedError, RefusedError, RemoteProtocolError, RunDirError, TransferError
 from geo_diloco.learner.checkpoint.store import KEPT
@@ -36,7 +36,6 @@ from geo_diloco.node.handlers.follower import FollowerHandler
 from geo_diloco.node.handlers.mailbox import Mailbox
 from geo_diloco.node.handlers.requested_audits import RequestedAudits
 from geo_diloco.node.resources.disk import failure_cause
-from geo_diloco.node.search import cancel_all
 from geo_diloco.numerics.codecs.fragment import decode_fragment, encode_fragment
 from geo_diloco.numerics.merge import quick_norm
 from geo_diloco.protocol.effects import (

@@ -14,11 +14,11 @@ from contextlib import aclosing, suppress
 from dataclasses import dataclass, field
 
 from geo_diloco.common.observability import EventLog, Level
-from geo_diloco.common.retry import Backoff
+from geo_diloco.common.retry import Backoff, cancel_all
 from geo_diloco.errors import RefusedError, RemoteProtocolError, TransferError
 from geo_diloco.manifest import PeerId
 from geo_diloco.node.handlers.links import NONCE, Links
-from geo_diloco.node.search import Candidate, cancel_all, urls_of
+from geo_diloco.node.search import Candidate, urls_of
 from geo_diloco.protocol.effects import SeekSyncer
 from geo_diloco.runtime.driver import Driver, Interpreter
 from geo_diloco.runtime.transfer.sources import SourcePool

@@ -28,7 +28,6 @@ from geo_diloco.node.addresses.settings import (
     listen_host,
     read_ports,
     transfer_context_for,
-    uses_dht,
     write_ports,
 )
 from geo_diloco.node.backup.scheduler import BackupScheduler, check_backup_location
@@ -140,7 +139,6 @@ class ListeningLauncher:
         """Start the directory client. Only a new run without a relay waits for it; others join it in the background."""
         ctx, config = self.ctx, self.ctx.config
         directory = await open_directory(
-            ctx.run,
             bootstraps_of(config),
             config.model_copy(update={"dht_port": port}),
             partial(ctx.log.note, "directory"),
@@ -151,9 +149,8 @@ class ListeningLauncher:
         )
         try:
             directory.learn((await self._book.read()).maddrs)
-            must_wait = ctx.loaded is None and not config.relay and uses_dht(config)
             with suppress(TimeoutError):
-                async with asyncio.timeout(None if must_wait else HEAD_START_S):
+                async with asyncio.timeout(None if ctx.loaded is None and not config.relay else HEAD_START_S):
                     await directory.wait_readable()
         except BaseException:
             await directory.close()

@@ -202,13 +202,16 @@ class PeerLocator:
         with suppress(TimeoutError):  # check for a duplicate before overwriting its record
             async with asyncio.timeout(LOOKUP_TIMEOUT_S):
                 await self._first_lookup_done.wait()
-        async with asyncio.TaskGroup() as group:
-            group.create_task(self._keep_published(self._publish_over_http))
-            if not isinstance(self._directory, HttpDirectory):
-                group.create_task(self._keep_published(partial(self._directory.publish, self._ctx.run)))
+        directory = self._directory
+        http = directory if isinstance(directory, HttpDirectory) else directory.http
 
-    async def _publish_over_http(self, record: PeerRecord) -> None:
-        await self._directory.http.publish(record, self._ctx.identity, relay_urls(self.relayed_addresses()))
+        async def over_http(record: PeerRecord) -> None:
+            await http.publish(record, self._ctx.identity, relay_urls(self.relayed_addresses()))
+
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._keep_published(over_http))
+            if not isinstance(directory, HttpDirectory):
+                group.create_task(self._keep_published(partial(directory.publish, self._ctx.run)))
 
     async def _keep_published(self, publish: Callable[[PeerRecord], Awaitable[object]]) -> None:
         """Publish the record periodically and whenever this peer's role changes. Retry while the directory is down."""

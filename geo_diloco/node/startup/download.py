@@ -13,9 +13,9 @@ from collections.abc import Collection, Iterable, Sequence
 from pathlib import Path
 
 from geo_diloco.common.observability import EventLog, TaskProgress
+from geo_diloco.common.retry import cancel_all
 from geo_diloco.errors import BlobError, RemoteProtocolError, TransferError
 from geo_diloco.manifest import Digest
-from geo_diloco.node.search import cancel_all
 from geo_diloco.node.startup.assets import follow_downloads
 from geo_diloco.protocol.messages import BlobRef, Snapshot
 from geo_diloco.runtime.net.client import fetch_snapshot

@@ -18,7 +18,7 @@ from urllib.parse import urlsplit
 
 from geo_diloco.common.observability import EventLog
 from geo_diloco.common.proxies import Proxy, ProxyError, proxy_for
-from geo_diloco.common.retry import Backoff
+from geo_diloco.common.retry import Backoff, cancel_all
 from geo_diloco.config import PeerConfig, is_loopback, manifest_from_bytes
 from geo_diloco.errors import (
     BlobError,
@@ -50,7 +50,6 @@ from geo_diloco.node.resources.estimates import Role
 from geo_diloco.node.resources.preflight import check_assets
 from geo_diloco.node.search import (
     CANDIDATES_MAX,
-    cancel_all,
     contact_candidates,
     directory_candidates,
     fetch_authority,
@@ -229,7 +228,7 @@ async def enter(
     is_unreachable = bool(config.relay) or is_dht_hidden(config)
     is_client = not serves or is_unreachable  # records held by volunteers would leave with them
     directory = await open_directory(
-        invite.run, bootstraps, config, on_status, client_mode=is_client, identity=identity, state_dir=run_dir.directory
+        bootstraps, config, on_status, client_mode=is_client, identity=identity, state_dir=run_dir.directory
     )
     book = ContactBook(
         invite.run, log, own=run_dir.contacts, given=config.contacts, invited=invite.contacts, own_address=earlier
@@ -353,7 +352,7 @@ async def _by_contacts(join: JoinContext, is_unlisted: asyncio.Event) -> tuple[b
             await join.book.remember(Contacts((found.address,)), found.contacts)
             directory.learn(found.contacts.maddrs)
             return found.manifest, found.url
-        if found or not directory.num_contacts:
+        if found or not directory.can_find:
             hint = f"; {no_directory_error()}" if _needs_contacts(join) else ""
             join.log.note("contacts", _describe_failures(found) + hint, level="warning")
         await backoff.wait()

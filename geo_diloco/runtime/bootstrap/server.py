@@ -17,11 +17,10 @@ from geo_diloco.runtime.bootstrap.metrics import CONTENT_TYPE, BootstrapMetrics
 from geo_diloco.runtime.bootstrap.node import BootstrapNode, ServedDirectory
 from geo_diloco.runtime.bootstrap.relay.acceptor import RelayAcceptor
 from geo_diloco.runtime.bootstrap.relay.server import RelayServer
-from geo_diloco.runtime.discovery.addresses import WILDCARD_HOSTS, wildcard_socket
 from geo_diloco.runtime.discovery.records import hashed_key, verified_body
 from geo_diloco.runtime.net.limits import ConnectionLimiter, address_of, connections_max, network_of
 from geo_diloco.runtime.net.sockets import prepare
-from geo_diloco.runtime.server.listener import close_listener
+from geo_diloco.runtime.server.listener import close_listener, open_listener
 from geo_diloco.runtime.server.responses import Refusal, number, read_all, refusals, server_logger, write_response
 from geo_diloco.runtime.wire.bootstrap import (
     BootstrapDescription,
@@ -165,11 +164,8 @@ class BootstrapServer:
 
 async def listen(limiter: ConnectionLimiter, host: str, port: int) -> asyncio.Server:
     """Raises ConfigError."""
-    loop = asyncio.get_running_loop()
     try:
-        if host in WILDCARD_HOSTS:
-            return await loop.create_server(limiter.make_protocol, sock=wildcard_socket(port), backlog=CONNECTIONS_MAX)
-        return await loop.create_server(limiter.make_protocol, host, port, backlog=CONNECTIONS_MAX)
+        return await open_listener(limiter.make_protocol, host, port, CONNECTIONS_MAX)
     except OSError as exc:
         raise ConfigError(f"can't listen on {host}:{port}: {exc.strerror or exc}; choose another --http-port") from exc
 

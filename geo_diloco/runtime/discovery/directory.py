@@ -128,6 +128,7 @@ class DirectoryRules:
         self._has_new_peers = asyncio.Event()
         self._joining: asyncio.Task[None] | None = None
         self._has_tried = asyncio.Event()
+        self._is_readable = asyncio.Event()
         self._peer = peer
         self._is_client = as_client
         self._on_status = on_status
@@ -193,7 +194,7 @@ class DirectoryRules:
 
     async def wait_readable(self) -> None:
         """Wait until a source of records has answered."""
-        await self.wait_joined()
+        await self._is_readable.wait()
 
     async def _keep_joining(self) -> None:
         # Each pause is 70% to 100% of its nominal length.
@@ -206,6 +207,7 @@ class DirectoryRules:
                         await self._has_new_peers.wait()
         finally:
             self._has_tried.set()
+            self._is_readable.set()
 
     async def _try_to_join(self) -> bool:
         async with self._repairing:

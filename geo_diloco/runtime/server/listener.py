@@ -12,14 +12,16 @@ from geo_diloco.system.local_socket import server_socket_address, socket_name
 BACKLOG = 128
 
 
-async def open_listener(make_protocol: Callable[[], asyncio.Protocol], host: str, port: int) -> asyncio.Server:
+async def open_listener(
+    make_protocol: Callable[[], asyncio.Protocol], host: str, port: int, backlog: int = BACKLOG
+) -> asyncio.Server:
     """Raises OSError."""
     loop = asyncio.get_running_loop()
     if name := socket_name(host):
-        return await loop.create_unix_server(make_protocol, server_socket_address(name), backlog=BACKLOG)
+        return await loop.create_unix_server(make_protocol, server_socket_address(name), backlog=backlog)
     if host in WILDCARD_HOSTS:
-        return await loop.create_server(make_protocol, sock=wildcard_socket(port), backlog=BACKLOG)
-    return await loop.create_server(make_protocol, host, port, backlog=BACKLOG)
+        return await loop.create_server(make_protocol, sock=wildcard_socket(port), backlog=backlog)
+    return await loop.create_server(make_protocol, host, port, backlog=backlog)
 
 
 async def close_listener(listener: asyncio.Server) -> None:

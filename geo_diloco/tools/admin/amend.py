@@ -209,11 +209,6 @@ def _parse_setting(setting: str) -> tuple[str, str]:
     return name, text.strip()
 
 
-def parse_changes(settings: Sequence[str], rules: Mapping[str, RuleInfo], manifest: RunManifest) -> Changes:
-    """Like `parse_proposal`, for settings that name no file."""
-    return parse_proposal(settings, rules, manifest, None).changes
-
-
 def parse_proposal(
     settings: Sequence[str], rules: Mapping[str, RuleInfo], manifest: RunManifest, folder: Path | None
 ) -> Proposal:

@@ -16,11 +16,11 @@ from operator import or_
 from typing import Any, TypeVar
 
 from geo_diloco.common.peer_names import PeerNames
+from geo_diloco.common.retry import cancel_all
 from geo_diloco.errors import DirectoryError, RefusedError
 from geo_diloco.manifest import PeerId
 from geo_diloco.node.search import (
     CANDIDATES_MAX,
-    cancel_all,
     directory_candidates,
     first_answer,
     is_findable,

@@ -155,11 +155,8 @@ async def _fetch(target: StatusTarget) -> dict[str, Any]:
             async with asyncio.timeout(LIKELY_S):
                 if syncer := await finder.first(partial(_if_syncer, standbys)):
                     return syncer
-        can_look_up = has_directory(invite.all_bootstraps)
-        if standbys and not can_look_up:
-            return await _from_contacts(finder, standbys)
         if standbys:
-            return await _from_directory(finder, known, standbys[0])
+            return await _keep_searching(finder, known, standbys)
         local = folders or local_folders(invite.run)
         ended = ended_status(invite.run, local)
         if ended is not None and ended.end_is_durable:
@@ -169,9 +166,9 @@ async def _fetch(target: StatusTarget) -> dict[str, Any]:
         if ended is None and not target.has_given_contacts:
             await asyncio.to_thread(_check_founder_runs, finder, local)
         try:
-            if not (can_look_up or urls):
+            if not (urls or has_directory(invite.all_bootstraps)):
                 raise no_directory_error()
-            return await (_keep_searching(finder, known) if can_look_up else _from_contacts(finder, []))
+            return await _keep_searching(finder, known, standbys)
         except DirectoryError as exc:
             if ended is not None:
                 return ended.to_json()
@@ -211,29 +208,26 @@ async def _from_bootstrap_urls(finder: PeerFinder) -> dict[str, Any] | None:
     return None
 
 
-async def _from_contacts(finder: PeerFinder, standbys: list[dict[str, Any]]) -> dict[str, Any]:
-    """Give the known addresses more time, and return the syncer's status or else a standby's."""
-    with suppress(TimeoutError):
-        async with asyncio.timeout(WITH_STANDBY_S if standbys else LIMIT_S):
-            if syncer := await _ask_until_answered(finder, standbys):
-                return syncer
-    if standbys:
-        return standbys[0]
-    raise DirectoryError(f"no status of run {finder.invite.run[:12]}: {finder.why_not}; {no_directory_error()}")
+async def _keep_searching(finder: PeerFinder, known: Contacts, standbys: list[dict[str, Any]]) -> dict[str, Any]:
+    """Return the syncer's status, or else a standby's, which explains why there is no syncer.
 
-
-async def _keep_searching(finder: PeerFinder, known: Contacts) -> dict[str, Any]:
-    """Search the DHT while the known addresses get more time: behind a slow proxy, only they can answer."""
-    standbys = list[dict[str, Any]]()
-    searches = [_ask_until_answered(finder, standbys), _from_directory(finder, known, None)]
+    The known addresses get more time while the directory is searched: behind a slow proxy, only they can answer.
+    """
+    searches = [_ask_until_answered(finder, standbys)]
+    reasons = ["no bootstrap has answered yet"]
+    if has_directory(finder.invite.all_bootstraps):
+        searches.append(_from_directory(finder, known, reasons))
     try:
-        found = await first_answer(searches, lambda search: search)
-    except DirectoryError:
+        async with asyncio.timeout(WITH_STANDBY_S if standbys else LIMIT_S):
+            return await first_answer(searches, lambda search: search) or standbys[0]
+    except (TimeoutError, DirectoryError) as exc:
         if standbys:
             return standbys[0]
-        raise
-    assert found is not None
-    return found
+        if isinstance(exc, DirectoryError):
+            raise
+        hint = "" if known.addresses else "; --contact HOST:PORT names a peer to ask directly"
+        why = f"{reasons[-1]}{hint}" if len(searches) > 1 else f"{finder.why_not}; {no_directory_error()}"
+        raise DirectoryError(f"no status of run {finder.invite.run[:12]} in {LIMIT_S:.0f} s: {why}") from exc
 
 
 async def _ask_until_answered(finder: PeerFinder, standbys: list[dict[str, Any]]) -> dict[str, Any] | None:
@@ -253,27 +247,17 @@ async def _if_syncer(others: list[dict[str, Any]], peer: LocatedPeer) -> dict[st
     return None
 
 
-async def _from_directory(finder: PeerFinder, known: Contacts, fallback: dict[str, Any] | None) -> dict[str, Any]:
-    """Return the syncer's status, else that of the most advanced standby, which explains why there is no syncer."""
-    run, standbys = finder.invite.run, list[dict[str, Any]]()
-    reasons = ["no bootstrap has answered yet"]
-    try:
-        async with (
-            asyncio.timeout(LIMIT_S if fallback is None else WITH_STANDBY_S),
-            visited_directory(finder.invite, known, reasons.append) as directory,
-        ):
-            while True:
-                # One at a time, highest term first, so that a deposed syncer can't win by answering sooner.
-                for url in urls_of(directory_candidates(await directory.find(run))):
-                    if syncer := await finder.ask(url, partial(_if_syncer, standbys)):
-                        return syncer
-                    reasons.append(finder.why_not)
-                if standbys:
-                    return standbys[0]
+async def _from_directory(finder: PeerFinder, known: Contacts, reasons: list[str]) -> dict[str, Any] | None:
+    """Return the listed syncer's status, else that of the most advanced standby. `reasons` gets why there is none."""
+    standbys = list[dict[str, Any]]()
+    async with visited_directory(finder.invite, known, reasons.append) as directory:
+        while True:
+            # One at a time, highest term first, so that a deposed syncer can't win by answering sooner.
+            for url in urls_of(directory_candidates(await directory.find(finder.invite.run))):
+                if syncer := await finder.ask(url, partial(_if_syncer, standbys)):
+                    return syncer
+            if standbys:
+                return standbys[0]
+            if directory.silent_since is None:
                 reasons.append("no syncer of that run is in the directory")
-                await asyncio.sleep(PAUSE_S)
-    except TimeoutError as exc:
-        if fallback is not None:
-            return fallback
-        hint = "" if known.addresses else "; --contact HOST:PORT names a peer to ask directly"
-        raise DirectoryError(f"no status of run {run[:12]} in {LIMIT_S:.0f} s: {reasons[-1]}{hint}") from exc
+            await asyncio.sleep(PAUSE_S)

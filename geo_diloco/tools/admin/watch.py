@@ -10,11 +10,11 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Self
 
+from geo_diloco.common.retry import cancel_all
 from geo_diloco.errors import GeoDilocoError
 from geo_diloco.monitoring.health import Observation
 from geo_diloco.monitoring.problems import StoppedRole
 from geo_diloco.node.folder.finished import ended_status, folders_of, recorded_run_end
-from geo_diloco.node.search import cancel_all
 from geo_diloco.runtime.net.client import Session
 from geo_diloco.runtime.net.signing import signed_session
 from geo_diloco.runtime.wire.invite import Invite
