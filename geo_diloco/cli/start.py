@@ -103,7 +103,6 @@ def extend(
     Learners join again with their old invites. For new data, use `init --from` instead.
     """
     from geo_diloco.node import extend as extend_run
-    from geo_diloco.node.addresses.settings import check_can_found
 
     folder = Path(locate(run, OWNER, takes_invite=False))
     group = _group_for(folder, group, detach=detach, has_address=as_json)
@@ -112,8 +111,6 @@ def extend(
 
         GroupFolder.existing(group)
         _refuse_json_with_group(as_json=as_json)
-    else:
-        check_can_found(folder, peer_config(None))
     with keep_talking("waiting for the founder to leave") as stop_talking:
 
         def confirm(warning: str) -> bool:
@@ -160,9 +157,6 @@ def _serve(source: Path, settings: PeerConfig, page: Dashboard | None, *, as_jso
             page.watch_on_demand(info.run_dir)
 
     with keep_talking("preparing the run") as stop_talking:
-        from geo_diloco.node.addresses.settings import check_can_found
-
-        check_can_found(source, settings)  # before the slow imports
         from geo_diloco.node import run_founder
 
         raise typer.Exit(run_founder(source, settings, on_ready=on_ready))

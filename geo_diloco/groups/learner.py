@@ -27,7 +27,6 @@ from geo_diloco.config import PeerConfig, peer_config_from
 from geo_diloco.errors import DiskShortageError, GeoDilocoError, RunOverError
 from geo_diloco.groups.consent import check_is_built_in
 from geo_diloco.manifest import RunManifest
-from geo_diloco.node.addresses.settings import with_portless_dht
 from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.system import use_utf8_output
 
@@ -205,8 +204,8 @@ def _check_run(
 
 
 def _with_order(config: PeerConfig, order: dict[str, Any]) -> PeerConfig:
-    settings = config.model_dump(exclude_unset=True) | order.get("settings", {}) | {"run_dir": order["run_dir"]}
-    return with_portless_dht(peer_config_from(settings), Invite.parse(order["invite"]).all_bootstraps)
+    settings = config.model_dump(exclude_unset=True) | order.get("settings", {})
+    return peer_config_from(settings | {"run_dir": order["run_dir"]})
 
 
 def _parsed(text: str) -> Invite:

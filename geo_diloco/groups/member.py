@@ -37,6 +37,7 @@ from geo_diloco.groups.membership import ABANDONED_S, MemberFolder, OngoingRun
 from geo_diloco.groups.process import JoinOrder, LearnerOutcome, PeerProcess
 from geo_diloco.groups.site import TorchrunNode, start_learners
 from geo_diloco.groups.standby import LIMITS, MemberStandby
+from geo_diloco.node.addresses.settings import portless_dht
 from geo_diloco.node.api.sidecar import learner_settings
 from geo_diloco.node.api.signals import StopSignals
 from geo_diloco.node.control.channel import MANUAL_PAUSE, MEMBER_ROLE, CommandServer, PeerState
@@ -47,6 +48,7 @@ from geo_diloco.runtime.net.client import make_session
 from geo_diloco.runtime.wire.group import DETAIL_CHARACTERS_MAX, FORMAT, Announcement, GroupStage, MemberState
 from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.status import RunStatus
+from geo_diloco.runtime.wire.urls import is_relayed
 from geo_diloco.system import command_line
 
 CHECK_IN_S = 0.5
@@ -377,13 +379,14 @@ class GroupMember:
             return
         folder = self._membership.run_folder(self._run)
         if not learner.run and not is_held(folder):  # the learner of a member that was killed may still be leaving
+            dht = portless_dht(config, has_relay=is_relayed(self._membership.contacts[0]))
             order = JoinOrder(
                 invite=announced.invite,
                 run_dir=folder,
                 keeps_bases=True,
                 download_limit=None if self._given.max_disk else self._membership.default_limit(),
                 base_bytes=sum(announced.bases.values()),
-                settings={"contacts": announced.standbys, "max_disk": self._disk_share(config, announced)},
+                settings={"contacts": announced.standbys, "max_disk": self._disk_share(config, announced)} | dht,
             )
             learner.join(self._run, order)
             self.tell(f"{announced.title}: loading")

@@ -21,6 +21,7 @@ from geo_diloco.errors import (
 )
 from geo_diloco.groups.membership import KEPT_DAYS, MemberFolder
 from geo_diloco.groups.process import JoinOrder, LearnerOutcome, PeerProcess
+from geo_diloco.node.addresses.settings import portless_dht
 from geo_diloco.node.api.sidecar import STANDBY_PERCENT, standby_settings
 from geo_diloco.node.folder.rundir import is_held
 from geo_diloco.runtime.wire.group import Announcement, StandbyState
@@ -157,6 +158,7 @@ class MemberStandby:
         settings = {"host": "0.0.0.0" if config.announce else "127.0.0.1"} | settings
         settings = peer_config_from(settings).model_dump(mode="json", exclude_unset=True)
         settings["contacts"] = announced.standbys
+        settings |= portless_dht(config, has_relay=bool(announced.relay))
         must_download = not self._membership.is_kept(announced.run)
         limit = self._membership.standby_download_limit() if has_default_limit and must_download else None
         order = JoinOrder(

@@ -133,7 +133,7 @@ async def open_directory(
     bootstraps: Sequence[str], config: PeerConfig, on_status: OnStatus, *, client_mode: bool, **options: Any
 ) -> PeerDirectory:
     """Open the directory over the DHT, or else over HTTP. `options` go to `Directory.start`. Raises DirectoryError."""
-    if has_dht() and uses_dht(config):
+    if uses_dht(config):
         where = directory_addresses(config)
         try:
             return await FallbackDirectory.start(

@@ -24,7 +24,7 @@ from geo_diloco.groups.runs.progress import MachineProgress, RunProgress, is_tra
 from geo_diloco.groups.runs.report import adopt_report
 from geo_diloco.groups.runs.succession import Succession, status_with_model
 from geo_diloco.manifest import RunManifest
-from geo_diloco.node.addresses.settings import with_portless_dht
+from geo_diloco.node.addresses.settings import portless_dht
 from geo_diloco.node.folder.rundir import RunDir, read_manifest
 from geo_diloco.runtime.discovery.contacts import Contacts
 from geo_diloco.runtime.wire.group import AWAITED_MAX, GroupStage, MemberState
@@ -180,7 +180,8 @@ class ServedRun:
         self._relays = settings.get("relay", "") if self._host else ""
         if self._host is not None and self._run in (record := self._host.folder.read()).awaited:
             settings["contacts"] = Contacts(tuple(record.standby_addresses(self._run))).addresses
-        return with_portless_dht(peer_config_from({"log_level": "warning"} | settings))
+        settings |= portless_dht(self._choices.founder, has_relay=bool(self._relays))
+        return peer_config_from({"log_level": "warning"} | settings)
 
     def _open(self, founder: Founder, stack: ExitStack) -> None:
         self.folder = founder.run_dir

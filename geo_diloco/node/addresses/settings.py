@@ -7,7 +7,6 @@ import json
 import socket
 from collections.abc import Sequence
 from dataclasses import dataclass
-from pathlib import Path
 
 from yarl import URL
 
@@ -15,10 +14,9 @@ from geo_diloco.common.machine_settings import NO_HOST, SETTINGS
 from geo_diloco.common.relay_address import RelayAddress, parse_relays
 from geo_diloco.config import PeerConfig, is_loopback, peer_config_from, split_announce
 from geo_diloco.errors import ConfigError
-from geo_diloco.manifest import RunManifest
 from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.runtime.discovery.addresses import WILDCARD_HOSTS, DirectoryAddresses, listen_maddrs
-from geo_diloco.runtime.discovery.availability import has_dht, missing_dht_error
+from geo_diloco.runtime.discovery.availability import has_dht
 from geo_diloco.runtime.discovery.records import maddr_of, tcp_of_maddr
 from geo_diloco.runtime.storage.disk import atomic_write
 from geo_diloco.runtime.transfer.context import TransferContext, make_transfer_context
@@ -102,7 +100,7 @@ def dht_warning(config: PeerConfig, bound_port: int) -> str:
 
 
 def uses_dht(config: PeerConfig) -> bool:
-    return config.dht_host != NO_HOST
+    return config.dht_host != NO_HOST and has_dht()
 
 
 def is_dht_hidden(config: PeerConfig) -> bool:
@@ -110,10 +108,9 @@ def is_dht_hidden(config: PeerConfig) -> bool:
     return is_loopback(config.dht_host) and not config.dht_announce and not is_loopback(config.announce or config.host)
 
 
-def with_portless_dht(config: PeerConfig, bootstraps: Sequence[str] = ()) -> PeerConfig:
-    """Return the settings of a group's peer, whose DHT node opens no port. Without a bootstrap, it needs none."""
-    can_join = has_dht() and uses_dht(config) and bool(bootstraps or bootstraps_of(config))
-    return config.model_copy(update={"dht_host": "127.0.0.1" if can_join else NO_HOST})
+def portless_dht(config: PeerConfig, *, has_relay: bool) -> dict[str, str]:
+    """Return the settings of a group's DHT node, which opens no port. Without a relay, there is no DHT to join."""
+    return {"dht_host": "127.0.0.1" if has_relay and config.dht_host != NO_HOST else NO_HOST}
 
 
 def directory_addresses(config: PeerConfig) -> DirectoryAddresses:
@@ -149,16 +146,6 @@ def with_stored_settings(run_dir: RunDir, config: PeerConfig) -> PeerConfig:
     atomic_write(run_dir.addresses, json.dumps(merged, indent=1).encode(), mode=0o600 if merged.get("relay") else 0o644)
     settings = {key: getattr(config, key) for key in config.model_fields_set} | merged
     return peer_config_from(settings)
-
-
-def check_can_found(source: Path | RunManifest, config: PeerConfig) -> None:
-    """Raise DirectoryError if the founder of a new run, or of that in a folder, would use a DHT that is missing."""
-    if has_dht() or not uses_dht(config):
-        return
-    stored = _stored_settings(RunDir(source)) if isinstance(source, Path) else {}
-    if "dht_host" in config.model_fields_set or stored.get("dht_host") != NO_HOST:
-        alternative = "use --group, do without discovery by setting GEO_DILOCO_DHT_HOST=none"
-        raise missing_dht_error("starting a run without a group", alternative=alternative)
 
 
 def stored_max_disk(run_dir: RunDir) -> int:

@@ -13,7 +13,7 @@ from geo_diloco.common.observability import EventLog
 from geo_diloco.config import PeerConfig
 from geo_diloco.errors import SlowError
 from geo_diloco.manifest import RunManifest
-from geo_diloco.node.addresses.settings import check_can_found, uses_dht, with_stored_settings
+from geo_diloco.node.addresses.settings import uses_dht, with_stored_settings
 from geo_diloco.node.api.metrics import serve_metrics
 from geo_diloco.node.api.thread import NodeThread
 from geo_diloco.node.backup.repository import BackupRepository
@@ -185,7 +185,6 @@ class Founder(ListeningPeer):
                 cleanup.
             supervisor: Handles `geo-diloco leave` and the resource limits, if given.
         """
-        check_can_found(source, config)
         with preparing():
             is_new = not (isinstance(source, Path) and source.is_dir())
             if config.backup and is_new:

@@ -100,7 +100,7 @@ def found(manifest: RunManifest | Path | str, config: PeerConfig | None = None, 
         DataError: If the training data is missing or unreadable.
         RunDirError: If the run folder is in use or damaged.
         ResourceError: If this machine has too little memory or disk space.
-        DirectoryError: If hivemind is not installed, as on Windows.
+        DirectoryError: If the DHT's daemon can't be started.
 
     Example:
         ```python
@@ -143,7 +143,7 @@ def join(invite: str | Path | Invite = FROM_ENVIRONMENT, config: PeerConfig | No
         RunDirError: If the run folder is in use or damaged.
         RefusedError: If the run does not admit this peer.
         ResourceError: If the run is too large for this machine.
-        DirectoryError: If `announce`, `relay` or the invite needs hivemind, and it is not installed.
+        DirectoryError: If the invite needs hivemind and it is missing, or for `announce` or `relay` on Windows.
         RunOverError: If the run has finished and no peer serves it any more.
 
     Example:

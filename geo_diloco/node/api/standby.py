@@ -37,7 +37,6 @@ from geo_diloco.node.startup.found import FounderInfo, restore_state
 from geo_diloco.node.startup.join import JoinContext, catch_up, enter
 from geo_diloco.node.startup.relay import check_relay
 from geo_diloco.protocol.messages import BlobRef
-from geo_diloco.runtime.discovery.availability import require_dht_for_standby
 from geo_diloco.runtime.discovery.dht import load_library
 from geo_diloco.runtime.storage.assets import AssetStore
 from geo_diloco.runtime.transfer.context import TransferContext
@@ -75,7 +74,6 @@ class Standby(ListeningPeer):
         and the size of the corpus before that is copied.
         """
         if uses_dht(config):
-            require_dht_for_standby()
             with preparing():
                 load_library()
         self._has_corpus = threading.Event()

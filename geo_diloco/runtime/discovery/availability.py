@@ -1,4 +1,4 @@
-"""Tell whether this machine can use the DHT. Groups, `finetune` and peers that only dial out work without it."""
+"""Tell whether this machine can use the DHT. Without it, peers use the directory over HTTP."""
 
 from __future__ import annotations
 
@@ -37,5 +37,6 @@ def require_dht(what: str, *, alternative: str = "") -> None:
 
 
 def require_dht_for_standby() -> None:
-    """Raise DirectoryError if this machine has no DHT in which a standby could publish its address."""
-    require_dht("a standby outside a group", alternative="join without --announce and --relay")
+    """Raise DirectoryError on Windows, where only a group runs a standby. Elsewhere, HTTP can replace the DHT."""
+    if not IS_SUPPORTED:
+        raise missing_dht_error("a standby outside a group", alternative="join without --announce and --relay")

@@ -14,9 +14,7 @@ from geo_diloco.cli.app import app
 from geo_diloco.config import PeerConfig
 from geo_diloco.errors import DirectoryError
 from geo_diloco.manifest import RunId
-from geo_diloco.node import run_standby
-from geo_diloco.node.addresses.settings import check_can_found, with_stored_settings
-from geo_diloco.node.folder.rundir import RunDir
+from geo_diloco.node.addresses.settings import uses_dht
 from geo_diloco.runtime.discovery import availability
 from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.tools.admin import status
@@ -55,7 +53,7 @@ def call(command: str, invite: Invite = DHT_ONLY) -> None:
 @pytest.mark.parametrize(
     "command",
     [
-        *("start .", "extend . --set tokens=1", "bootstrap", "demo", "join INVITE --announce 127.0.0.1"),
+        *("bootstrap", "bootstrap --http-port 0 --join http://127.0.0.1:1", "demo"),
         *(f"bench {name}" for name in BENCHMARKS),
     ],
 )
@@ -66,21 +64,16 @@ def test_a_command_that_needs_the_dht_refuses_before_it_writes(command, is_suppo
     assert not any(tmp_path.iterdir())
 
 
-def test_a_run_that_was_founded_without_the_dht_resumes_without_it(tmp_path):
-    without = PeerConfig(dht_host="none")
-    check_can_found(tmp_path / "run.toml", without)
-    with_stored_settings(RunDir(tmp_path), without)
-    check_can_found(tmp_path, PeerConfig())
-    with pytest.raises(DirectoryError):
-        check_can_found(tmp_path, PeerConfig(dht_host="0.0.0.0"))
+def test_a_peer_does_without_the_dht():
+    assert not uses_dht(PeerConfig(dht_host="0.0.0.0"))
 
 
-def test_a_script_cannot_serve(tmp_path):
-    with pytest.raises(DirectoryError, match="starting a run"):
-        geo_diloco.found("run.toml")
-    for start in (geo_diloco.join, run_standby):
-        with pytest.raises(DirectoryError, match="without --announce"):
-            start(DHT_ONLY, PeerConfig(announce="127.0.0.1"))
+def test_windows_runs_no_standby_outside_a_group(monkeypatch, tmp_path):
+    monkeypatch.setattr(availability, "IS_SUPPORTED", False)
+    with pytest.raises(DirectoryError, match="WSL2"):
+        call("join INVITE --announce 127.0.0.1")
+    with pytest.raises(DirectoryError, match="without --announce"):
+        geo_diloco.join(DHT_ONLY, PeerConfig(announce="127.0.0.1"))
     assert not any(tmp_path.iterdir())
 
 
@@ -97,12 +90,13 @@ def test_status_blames_the_dead_contact_and_no_bootstrap(monkeypatch):
         call("status INVITE", replace(DHT_ONLY, contacts=(address,)))
 
 
-def test_doctor_reports_what_needs_the_dht(tmp_path):
+def test_doctor_reports_what_needs_the_dht(monkeypatch, tmp_path):
+    monkeypatch.setattr(availability, "IS_SUPPORTED", False)
     config = PeerConfig(announce="127.0.0.1")
     results, _ = asyncio.run(check_network(Prober(10), DHT_ONLY, config, tmp_path, trains=True))
     fixes = {each.code: each.fix for each in results if each.code}
     assert set(fixes) == {"syncer-down", "inbound-needs-dht"}
-    assert all("pip install" in fix for fix in fixes.values())
+    assert all("WSL2" in fix for fix in fixes.values())
 
 
 def test_a_broken_package_counts_as_installed_but_a_bare_folder_does_not(monkeypatch, tmp_path):
