@@ -35,6 +35,8 @@ SPLITS_VARIABLE = "JOURNEY_SPLITS"
 """Makes a learner take steps of the planned size, however little of their time goes into the tokens."""
 GPU_VARIABLE = "JOURNEY_GPU"
 """Gives the machine the card of `gpu.py`."""
+DHT_VARIABLE = "JOURNEY_DHT"
+"""Lets a machine of a group keep hivemind."""
 MINUTE_IS_OVER = signal.SIGUSR1
 _REASON = "the test's allowance is used up"
 
@@ -112,7 +114,7 @@ def hide_hivemind():
     """A fork has imported it already. Releases need it."""
     import geo_diloco
 
-    if Path(geo_diloco.__file__).parents[1].samefile(Path(__file__).parents[2]):
+    if DHT_VARIABLE not in os.environ and Path(geo_diloco.__file__).parents[1].samefile(Path(__file__).parents[2]):
         imported = [name for name in sys.modules if name.startswith("hivemind.")]
         sys.modules.update(dict.fromkeys(["hivemind", *imported]))
 
