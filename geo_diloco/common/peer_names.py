@@ -21,6 +21,7 @@ SHORT_ID = 8
 NAME_CHARACTERS_MAX = 64
 MACHINE_CHARACTERS = 32
 CHOICES_MAX = 16
+ID_PREFIX_MIN = 4
 _ID = re.compile(rf"[0-9a-f]{{{SHORT_ID}}}")
 _WHOLE_ID = re.compile(rf"(?<![\w/.-]){_ID.pattern}(?![\w/-])")
 _COMMAND_OR_ID = re.compile(rf"`[^`]*`|{_WHOLE_ID.pattern}")
@@ -101,12 +102,13 @@ class PeerNames:
         return _COMMAND_OR_ID.sub(label_for, text)
 
     def matching(self, wanted: str, peers: Collection[str]) -> list[str]:
-        """Return those of `peers` that have this label, or else whose own or whose machine's id begins so."""
+        """Return those of `peers` whose own or whose machine's id begins so, or else that have this label."""
         if wanted in peers:
             return [wanted]
         start = wanted[:MACHINE_CHARACTERS]
         by_id = [each for each in peers if each.startswith(wanted) or self.machine_of(each).startswith(start)]
-        return [each for each in peers if self.labels.get(each) == wanted] or by_id
+        by_name = [each for each in peers if self.labels.get(each) == wanted]
+        return by_id or by_name if len(wanted) >= ID_PREFIX_MIN else by_name or by_id
 
     def find(self, wanted: str, peers: Collection[str]) -> list[PeerId]:
         """Return the `matching` peers. Raises ConfigError unless they are exactly one machine."""

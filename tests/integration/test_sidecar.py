@@ -8,6 +8,9 @@ from pathlib import Path
 import psutil
 import pytest
 
+from geo_diloco.cli.monitor.status_text import status_text
+from geo_diloco.tools.admin.access.revocation import revoke
+from geo_diloco.tools.admin.handover import hand_over
 from tests.support.elected_run import ElectedRun
 from tests.support.waiting import wait_until
 
@@ -58,3 +61,25 @@ def test_it_is_a_peer_like_any_and_is_gone_when_its_learner_is_killed(run: Accom
     run.learners[1].kill()
     run.learners[1].wait()
     wait_until(lambda: all(map(is_gone, below)), "the learner's child processes to end")
+
+
+@pytest.mark.slow
+def test_it_goes_by_its_learners_id(run: AccompaniedRun) -> None:
+    founder = run.root / "founder"
+    run.start_founder()
+    run.start_learner(1, *REACHED)
+    standby = run.wait_status_of(run.companion)["peer"]
+
+    def status_with_both() -> dict | None:
+        status = run.status()
+        is_elector = standby in status.get("election", {}).get("roster", ())
+        return status if is_elector and status["learners"] else None
+
+    status = run.wait(status_with_both, "the standby to be ready")
+    learner = status["learners"][0]["peer"]
+    text = status_text(status)
+    assert f"({learner[:8]})" in text and standby[:8] not in text
+
+    assert "serves" in hand_over(founder, to=learner[:8])
+    assert run.wait_syncer()[0] == run.companion
+    assert revoke(founder, learner[:8])["peers"] == sorted([learner, standby])

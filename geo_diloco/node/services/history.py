@@ -48,7 +48,7 @@ class RunHistory:
         names: Callable[[], PeerNames],
         syncers_status: Callable[[], Awaitable[RunStatus | None]],
     ) -> None:
-        """`earlier` is the status with which this peer last left. `labels` returns what to call each peer."""
+        """`earlier` is the status with which this peer last left. `names` returns what to call each peer."""
         self._log = log
         self._names = names
         self._syncers_status = syncers_status

@@ -18,8 +18,6 @@ from geo_diloco.runtime.discovery.records import PeerRecord
 from geo_diloco.runtime.wire.urls import is_bootstrap_url
 
 DHT_HEAD_START_S = 1.0
-PeerDirectory = Directory | HttpDirectory
-"""The directory of a machine with or without hivemind."""
 
 
 class FallbackDirectory(Directory):
@@ -96,3 +94,7 @@ class FallbackDirectory(Directory):
         super()._update_silence(results)
         if self.is_client and self._responsive:  # HTTP is enough for a peer that serves no records
             self.silent_since = None
+
+
+PeerDirectory = FallbackDirectory | HttpDirectory
+"""The directory of a machine with or without hivemind."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
+import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from functools import partial
@@ -13,15 +14,18 @@ from typing import Any
 import pytest
 
 from geo_diloco.errors import ConfigError, TransferError
-from geo_diloco.runtime.bootstrap import limits, overlay, server
+from geo_diloco.runtime.bootstrap import limits, overlay, server, service
 from geo_diloco.runtime.bootstrap.client import check_reachability, fetch_info, fetch_records
 from geo_diloco.runtime.bootstrap.fallback import FallbackDirectory
+from geo_diloco.runtime.bootstrap.http_directory import HttpDirectory
 from geo_diloco.runtime.bootstrap.limits import RequestLimiter
 from geo_diloco.runtime.bootstrap.node import BootstrapNode
 from geo_diloco.runtime.bootstrap.service import HttpOptions, open_bootstrap
 from geo_diloco.runtime.discovery import dht
 from geo_diloco.runtime.discovery.addresses import DirectoryAddresses
+from geo_diloco.runtime.discovery.records import signed_record
 from geo_diloco.runtime.net.client import BusyError, Session, make_session
+from geo_diloco.runtime.wire.bootstrap import SignedRecord
 from geo_diloco.runtime.wire.identity import Identity
 from tests.support.ports import free_port
 from tests.support.runtime.dht_sites import LOOPBACK, RUN, Site, p2pd_of, record_of, run, wait_until
@@ -220,3 +224,67 @@ def test_a_public_bootstrap_reports_faults(tmp_path: Path, caplog: pytest.LogCap
 
     run(scenario, tmp_path)
     assert not [each for each in caplog.records if each.name == server.__name__]
+
+
+def test_a_record_that_came_over_http_is_in_the_dht_until_it_is_withdrawn(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("geo_diloco.runtime.bootstrap.http_directory.WITHDRAW_S", 60.0)
+
+    async def scenario(site: Site) -> None:
+        identity = Identity.generate()
+        record = record_of(identity, "syncer", address="syncer.test:1")
+        async with bootstrap(tmp_path / "a") as (node, url):
+            publisher = HttpDirectory([f"http://127.0.0.1:{free_port()}", url])
+            await publisher.publish(record, identity)
+            only_dht = await site.start(*node.visible_maddrs, client_mode=True)
+            assert await only_dht.find(RUN) == [record]
+            await publisher.close()
+            assert await only_dht.find(RUN) == []
+
+    run(scenario, tmp_path)
+
+
+@pytest.mark.parametrize("obstacle", ["a silent port", "no hivemind"])
+def test_a_bootstrap_without_a_usable_dht_is_not_waited_for(obstacle: str, tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr(service, "has_dht", lambda: obstacle != "no hivemind")
+    monkeypatch.setattr(dht, "_probe", lambda maddr: asyncio.Event().wait())
+    monkeypatch.setattr("geo_diloco.runtime.discovery.directory.GREET_S", 1e6)
+
+    async def scenario(site: Site) -> None:
+        identity = Identity.generate()
+        record = record_of(identity, "syncer", address="syncer.test:1")
+        async with bootstrap(tmp_path / "a") as (_, url), make_session() as session:
+            peer = await client(site, url)
+            await peer.wait_first_attempt()
+            await peer.http.publish(record, identity)
+            assert await peer.find(RUN) == [record]
+            assert peer.can_find and not peer.num_contacts and peer.silent_since is None
+            for path in ("/healthz", "/metrics"):
+                assert (await request(session, url + path))[0] == 200
+
+    run(scenario, tmp_path)
+
+
+def test_only_a_current_record_with_its_peers_signature_is_stored(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr(service, "has_dht", lambda: False)
+    identity = Identity.generate()
+
+    def body(*, signer: Identity = identity, lifetime_s: float = 60.0) -> str:
+        expiration = time.time() + lifetime_s
+        value = signed_record(record_of(identity, "syncer", address="syncer.test:1"), expiration, sign=signer.sign)
+        return SignedRecord(peer=identity.peer_id, value=value, expiration=expiration).model_dump_json()
+
+    async def scenario(site: Site) -> None:
+        async with bootstrap(tmp_path / "a") as (node, url), make_session() as session:
+            for key, data, status in [
+                (RUN, body(signer=Identity.generate()), 400),
+                ("cd" * 20, body(), 400),
+                (RUN, "{", 400),
+                (RUN, " " * 5000, 413),
+                (RUN, body(lifetime_s=-1), 409),
+                (RUN, body(lifetime_s=1e6), 409),
+                (RUN, body(), 200),
+            ]:
+                assert (await request(session, f"{url}/v1/runs/{key}/peers", "POST", data=data))[0] == status
+                assert len(node.overlay.records) == (status == 200)
+
+    run(scenario, tmp_path)

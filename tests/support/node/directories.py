@@ -12,7 +12,6 @@ class UnreachableDirectory:
     """A fake directory whose bootstraps never answer."""
 
     num_bootstraps = 1
-    num_contacts = 0
     can_find = False
     silent_since = 1000.0
 

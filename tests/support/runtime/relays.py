@@ -3,16 +3,14 @@
 import asyncio
 import os
 import socket
-import time
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 
 from geo_diloco.common.relay_address import RelayAddress
-from geo_diloco.runtime.bootstrap.limits import RecordStore
+from geo_diloco.runtime.bootstrap.node import HttpOnlyNode
 from geo_diloco.runtime.bootstrap.relay.server import RelayServer
 from geo_diloco.runtime.bootstrap.server import BootstrapServer
 from geo_diloco.runtime.net.client import make_session
@@ -83,11 +81,6 @@ def _abort(writer):
         writer.transport.abort()
 
 
-def _node_without_dht():
-    overlay = SimpleNamespace(is_alive=True, num_contacts=0, records=RecordStore(time.time), requests={})
-    return SimpleNamespace(overlay=overlay, joins={})
-
-
 @dataclass
 class StreamServer:
     """A registered server whose relayed connections are plain streams."""
@@ -110,7 +103,7 @@ class RelaySite:
 
     async def start(self, *, is_on=True, secret=SECRET, bytes_per_s=0):
         self.relay = RelayServer(secret, bytes_per_s=bytes_per_s) if is_on else None
-        server = BootstrapServer(_node_without_dht(), dials_loopback=False, relay=self.relay)
+        server = BootstrapServer(HttpOnlyNode(), dials_loopback=False, relay=self.relay)
         await self._listening.enter_async_context(server.listening(NEAR, self.port))
 
     async def stop(self):

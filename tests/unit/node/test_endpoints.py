@@ -103,7 +103,7 @@ def serve(tmp_path):
         site = Site(tmp_path)
         site.endpoints = endpoints = Endpoints(site.ctx, site.transfers, None)
         site.url = url_from_host("127.0.0.1", await endpoints.listen(0))
-        endpoints.begin(site)
+        endpoints.begin(site, "north")
         async with site.stack:
             site.stack.push_async_callback(site.ctx.close)
             site.stack.push_async_callback(endpoints.stop)

@@ -9,6 +9,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from geo_diloco.common.peer_names import ID_PREFIX_MIN
 from geo_diloco.errors import ConfigError, SlowError
 from geo_diloco.manifest import PeerId
 from geo_diloco.protocol.access import PARDONS_MAX, Pardon, Rights
@@ -18,7 +19,6 @@ from geo_diloco.tools.admin.access.publisher import Delivery, PolicyPublisher, p
 from geo_diloco.tools.admin.locate import names_known_to
 
 RETIRE_S = 30.0
-ID_PREFIX_MIN = 4
 _FORCE_HINT = "use --force, and then `geo-diloco reform RUN_DIR --electors all-live` if no syncer is elected"
 
 

@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from geo_diloco.common.observability import EventLog
+from geo_diloco.common.peer_names import on_machine
 from geo_diloco.errors import LocalProtocolError, RemoteProtocolError, TransferError
 from geo_diloco.manifest import BootId, BranchId, Digest, FragmentId, PeerId, RunId, Seq, Term
 from geo_diloco.node.handlers.links import Links, Sealer
@@ -337,5 +338,20 @@ def test_only_standby_messages_reach_the_callback_and_viewer_entries_are_ignored
         it.links.opened(link, saying(0))  # type: ignore[arg-type]
         it.links.received(link, Signed("honest", ANN, "", "entry"))  # type: ignore[arg-type]
         assert it.core.kinds() == [Connected, Received] and it.heard == [] and len(it.entries) == entries
+
+    with_peer(talk)
+
+
+@pytest.mark.parametrize(
+    ("role", "invite", "machine"),
+    [("standby", "", "c"), ("learner", "", "a"), ("learner", "member", "d"), ("standby", "standby", "d")],
+)
+def test_only_the_owner_or_a_standby_can_say_which_machine_a_peer_is_on(role, invite, machine):
+    async def talk(it):
+        link = Link()
+        link.rights = Rights(peer=ANN, role=role, name=f"{invite}-{'d' * 32}-0123abcd")
+        first = saying(0)
+        it.links.opened(link, replace(first, message=replace(first.message, host=on_machine("north", "c" * 64))))
+        assert it.links.names.current().id_of(ANN) == machine * 8
 
     with_peer(talk)

@@ -5,6 +5,7 @@ from itertools import pairwise
 from types import SimpleNamespace
 
 from geo_diloco.common.observability import EventLog
+from geo_diloco.common.peer_names import PeerNames
 from geo_diloco.manifest import RunRules
 from geo_diloco.node.services.history import ALL_SITE_ROWS_MAX, CHANGES_MAX, SITE_ROWS_MAX, SITES_MAX, RunHistory
 from geo_diloco.protocol.amendments import UNSTRETCHED, Amended, Changes, rules_at
@@ -48,7 +49,7 @@ LEARNER = LearnerStatus(
 
 
 def history_of(earlier=None):
-    return RunHistory(earlier or RunStatus(), EventLog(), lambda: {"a": "north"}, None)
+    return RunHistory(earlier or RunStatus(), EventLog(), lambda: PeerNames({"a": "north"}, {}), None)
 
 
 def shown(history):

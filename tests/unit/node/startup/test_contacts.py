@@ -405,3 +405,18 @@ def test_unreachable_or_malformed_contact_raises(tmp_path: Path) -> None:
             await introduction_from(session, RUN, "nonsense")
 
     with_session(go)
+
+
+def test_an_empty_directory_does_not_delay_the_contacts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The servers of an older release are not listed at a group's relay."""
+    monkeypatch.setattr(join, "HEAD_START_S", 1e6)
+
+    async def go(session: Session) -> None:
+        async with peer_at(tmp_path, honest()) as good:
+            joiner = joiner_in(tmp_path / "peer", session, EventLog(), good)
+            joiner.directory.can_find = True
+            joiner.directory.wait_readable = joiner.directory.wait_first_attempt
+            await asyncio.wait_for(join._find_run(joiner), 60)
+            assert joiner.url == f"https://peer@{good}"
+
+    with_session(go)

@@ -20,7 +20,7 @@ def test_without_a_url_it_is_empty_and_reports_no_outage() -> None:
     reports: list[str] = []
 
     async def scenario() -> None:
-        directory = HttpDirectory(RUN, invite.all_bootstraps, reports.append)
+        directory = HttpDirectory(invite.all_bootstraps, reports.append)
         await directory.wait_readable()
         assert await directory.find(RUN) == []
         assert not directory.can_find
@@ -40,13 +40,13 @@ def test_an_outage_is_reported_once_and_ends_by_itself() -> None:
 
     async def scenario() -> None:
         async with test_utils.RawTestServer(respond) as server:
-            directory = HttpDirectory(RUN, [f"http://127.0.0.1:{server.port}"], reports.append)
-            await directory.wait_first_attempt()
-            assert await directory.find(RUN) == []
+            directory = HttpDirectory([f"http://127.0.0.1:{server.port}"], reports.append)
+            for _ in range(2):
+                assert await directory.find(RUN) == []
             assert directory.silent_since is not None
             assert not directory.can_find
             bodies.append(RecordListing(time=0, records=()).model_dump_json())
-            await directory.wait_readable()
+            await directory.find(RUN)
             assert directory.silent_since is None
             assert directory.can_find
             await directory.close()

@@ -26,7 +26,7 @@ from geo_diloco.runtime.wire.status import OfferInfo, RunStatus, build_status
 from geo_diloco.runtime.wire.urls import address_from_url
 from geo_diloco.tools.admin import handover, locate, owner
 from geo_diloco.tools.admin import reform as reforming
-from geo_diloco.tools.admin.amend import _parse_settings, _warnings, parse_changes
+from geo_diloco.tools.admin.amend import _parse_settings, _warnings, parse_proposal
 from geo_diloco.tools.admin.handover import _successor, hand_over
 from geo_diloco.tools.admin.owner import _checked_status, load_owned_run, open_finder, wait_syncer
 from geo_diloco.tools.admin.reform import ALL_LIVE, PeerReport, ReformPlan, _make_plan, _online_peers, _syncer_claim
@@ -132,7 +132,7 @@ def test_at_least_one_new_elector_must_be_reachable() -> None:
 
 
 def changes(*settings: str) -> Changes:
-    return parse_changes(settings, RunStatus(rules=RULES).rules, MANIFEST)
+    return parse_proposal(settings, RunStatus(rules=RULES).rules, MANIFEST, None).changes
 
 
 def test_settings_become_changes() -> None:
@@ -143,7 +143,7 @@ def test_settings_become_changes() -> None:
 def test_only_default_settings_follow_a_change_of_codec() -> None:
     def amended(settings: str, **current: object) -> Changes:
         rules = RULES | {name: {"value": value, "amended_at": None} for name, value in current.items()}
-        return parse_changes(settings.split(), RunStatus(rules=rules).rules, MANIFEST)
+        return parse_proposal(settings.split(), RunStatus(rules=rules).rules, MANIFEST, None).changes
 
     assert amended("codec_up=sparse codec_down=sparse", eta=0.5, codec_up_choices="") == Changes(
         codec_up=SPARSE_UP, codec_down=SPARSE_DOWN, eta=SPARSE_ETA, codec_up_choices=fallbacks(SPARSE_UP)
@@ -225,7 +225,7 @@ def test_repeated_or_missing_settings_are_refused() -> None:
 def test_token_budget_cannot_be_removed_if_the_schedule_needs_it() -> None:
     own = replace(MANIFEST, inner=replace(MANIFEST.inner, schedule_by="own"), stop=replace(MANIFEST.stop, tokens=100))
     with pytest.raises(ManifestError, match="schedule_by"):
-        parse_changes(["tokens=0"], RunStatus(rules=RULES).rules, own)
+        parse_proposal(["tokens=0"], RunStatus(rules=RULES).rules, own, None)
 
 
 # ---- finding the run

@@ -20,7 +20,7 @@ from geo_diloco.tools.admin import locate
 from geo_diloco.tools.admin.access import publisher
 from geo_diloco.tools.admin.access.invites import access, create_invite, rotate_token
 from geo_diloco.tools.admin.access.revocation import pardon, revoke
-from geo_diloco.tools.admin.amend import parse_changes
+from geo_diloco.tools.admin.amend import parse_proposal
 from geo_diloco.tools.admin.locate import LocatedPeer, PeerFinder
 from geo_diloco.tools.admin.owner import VerifyingFinder, _checked_status
 from tests.support.stored_runs import FIXTURES, NAMES, founder_at, stored_status
@@ -83,14 +83,14 @@ def test_every_stored_status_is_accepted_and_can_be_amended(name: str) -> None:
     manifest = read_manifest(RunDir(FIXTURES / name / "founder"))
     assert _checked_status(stored_status(name, "standby"), "a:1").role == "follower"
     status = _checked_status(stored_status(name), "a:1")
-    assert parse_changes(["eta=0.5", "quorum=2"], status.rules, manifest) == Changes(eta=0.5, quorum=2)
+    assert parse_proposal(["eta=0.5", "quorum=2"], status.rules, manifest, None).changes == Changes(eta=0.5, quorum=2)
 
 
 @pytest.mark.parametrize("name", ["revision2", "revision3"])
 def test_a_setting_that_the_syncer_lacks_names_the_release_that_it_needs(name: str) -> None:
     manifest = read_manifest(RunDir(FIXTURES / name / "founder"))
     with pytest.raises(ConfigError, match=r"the syncer must upgrade to 0\.3\.0 or newer"):
-        parse_changes(["learning_rate=0.01"], RunStatus.parse(stored_status(name)).rules, manifest)
+        parse_proposal(["learning_rate=0.01"], RunStatus.parse(stored_status(name)).rules, manifest, None)
 
 
 @pytest.mark.parametrize("command", COMMANDS)
