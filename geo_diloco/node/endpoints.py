@@ -223,7 +223,7 @@ class Endpoints:
         names = self._node.links.names
         shared = names.shared(each.peer for each in self._node.core.election.roster)
         labels = names.current().labels
-        peers = [*(each.peer for each in shared), *islice(reversed(labels), NAMES_SHOWN)]
+        peers = [*(each.peer for each in shared), *islice(reversed([*labels]), NAMES_SHOWN)]
         return {peer: labels[peer] for peer in peers if peer in labels}
 
     async def stop(self) -> None:

@@ -10,6 +10,7 @@ A different wire version, layout or run is an error that names the difference.
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager, suppress
 from dataclasses import dataclass, field
@@ -334,6 +335,7 @@ async def _on_this_machine(join: JoinContext) -> tuple[bytes, str] | None:
 async def _by_contacts(join: JoinContext, is_unlisted: asyncio.Event) -> tuple[bytes, str]:
     """Return the manifest and URL of the first contact with a valid proof, and learn its DHT addresses."""
     directory, backoff = join.directory, Backoff()
+    quiet_until = time.monotonic() + HEAD_START_S
     with suppress(TimeoutError):
         async with asyncio.timeout(HEAD_START_S):
             await directory.wait_first_attempt()
@@ -352,7 +354,8 @@ async def _by_contacts(join: JoinContext, is_unlisted: asyncio.Event) -> tuple[b
             await join.book.remember(Contacts((found.address,)), found.contacts)
             directory.learn(found.contacts.maddrs)
             return found.manifest, found.url
-        if found or not directory.can_find:
+        is_joining = directory.num_bootstraps and directory.silent_since is None and time.monotonic() < quiet_until
+        if (found or not directory.can_find) and not is_joining:
             hint = f"; {no_directory_error()}" if _needs_contacts(join) else ""
             join.log.note("contacts", _describe_failures(found) + hint, level="warning")
         await backoff.wait()

@@ -220,11 +220,9 @@ async def _keep_searching(finder: PeerFinder, known: Contacts, standbys: list[di
     try:
         async with asyncio.timeout(WITH_STANDBY_S if standbys else LIMIT_S):
             return await first_answer(searches, lambda search: search) or standbys[0]
-    except (TimeoutError, DirectoryError) as exc:
+    except TimeoutError as exc:
         if standbys:
             return standbys[0]
-        if isinstance(exc, DirectoryError):
-            raise
         hint = "" if known.addresses else "; --contact HOST:PORT names a peer to ask directly"
         why = f"{reasons[-1]}{hint}" if len(searches) > 1 else f"{finder.why_not}; {no_directory_error()}"
         raise DirectoryError(f"no status of run {finder.invite.run[:12]} in {LIMIT_S:.0f} s: {why}") from exc

@@ -81,7 +81,7 @@ def test_a_member_finds_a_syncer_whose_address_only_the_directory_has(tmp_path, 
         run.wait(lambda: asyncio.run(refuses_strangers(status["run"], addresses["urls"][0])), "the syncer's record")
 
         no_reading.touch()
-        run.start_member(member)
+        run.start_member(member, "--log-level", "info")
         run.wait_waiting([member])
         run.tell(member, "pause")
         assert "goes on without" not in run.log(member)

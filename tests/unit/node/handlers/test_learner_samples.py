@@ -34,7 +34,7 @@ class Syncer:
         self._asked = ()
         self.links = SimpleNamespace(names=NameBook())
         self._endpoints = Endpoints(ctx, SimpleNamespace(bandwidth=BandwidthLimits()), None)
-        self._endpoints.begin(self)
+        self._endpoints.begin(self, "syncer")
         self.keeper = self._endpoints.evaluation.answers
 
     def read_rows(self):

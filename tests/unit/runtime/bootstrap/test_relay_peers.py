@@ -345,7 +345,7 @@ def test_a_bootstrap_without_a_relay_refuses_clients_and_serves_http():
     async def scenario(site):
         assert (await failure_of(await site.session(), site.url_of(ME))).__cause__.code == "off"
         metrics = await scrape(site)
-        assert metrics["dht_up",] == 1
+        assert metrics["records",] == 0
         assert not [key for key in metrics if key[0].startswith("relay")]
 
     run_with_relay(scenario, is_on=False)

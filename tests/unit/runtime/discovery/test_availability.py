@@ -86,7 +86,7 @@ def test_an_invite_with_only_dht_addresses_needs_a_contact(command):
 def test_status_blames_the_dead_contact_and_no_bootstrap(monkeypatch):
     monkeypatch.setattr(status, "LIMIT_S", 0.1)
     address = f"127.0.0.1:{free_port()}"
-    with pytest.raises(DirectoryError, match=f"no status of run [ab]+: .*{address}"):
+    with pytest.raises(DirectoryError, match=f"no status of run [ab]+ in 0 s: .*{address}"):
         call("status INVITE", replace(DHT_ONLY, contacts=(address,)))
 
 

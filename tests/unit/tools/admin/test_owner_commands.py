@@ -119,7 +119,7 @@ def test_electors_are_named_by_the_beginning_of_their_id() -> None:
     assert [each.elector.peer for each in make_plan(here, "dd").roster] == [D]
     assert make_plan(here, "aa").parent[0].seq == 10
     for name in ("", "c", "x"):
-        with pytest.raises(ConfigError, match=r"matches 0 peers; name exactly one of those online: aaaaaaaa, dddddddd"):
+        with pytest.raises(ConfigError, match=r"matches 0 machines instead of one; choose from: aaaaaaaa, dddddddd"):
             make_plan(here, name)
 
 
