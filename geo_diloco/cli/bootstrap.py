@@ -60,10 +60,7 @@ def bootstrap(
         typer.Option(help=f"Limit on relayed traffic, which runs share evenly, or none. [default: {RELAY_RATE}]"),
     ] = None,
 ) -> None:
-    """Host a bootstrap: a stable address through which the peers of any run find each other.
-
-    It is the server of `geo-diloco relay`, but forwards no traffic unless you add --relay.
-    """
+    """Host a bootstrap: a relay that lists the servers of any run, but forwards no traffic."""
     from geo_diloco.config import is_loopback, load_peer_config, split_announce, state_root
     from geo_diloco.runtime.discovery.addresses import WILDCARD_HOSTS, DirectoryAddresses, listen_maddrs
 

@@ -72,8 +72,8 @@ def test_it_goes_by_its_learners_id(run: AccompaniedRun) -> None:
 
     def status_with_both() -> dict | None:
         status = run.status()
-        is_elector = standby in status.get("election", {}).get("roster", ())
-        return status if is_elector and status["learners"] else None
+        ready = [each["peer"] for each in status.get("election", {}).get("standbys") or ()]
+        return status if standby in ready and status["learners"] else None
 
     status = run.wait(status_with_both, "the standby to be ready")
     learner = status["learners"][0]["peer"]
