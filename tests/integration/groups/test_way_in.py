@@ -4,6 +4,7 @@ import asyncio
 import json
 import math
 import os
+import socket
 
 import pytest
 
@@ -26,6 +27,10 @@ class GroupWithDht(FinetuneRun):
 
     with_dht = ()
     relay_release = ""
+    relay_flags = ()
+
+    def relay_command(self):
+        return *super().relay_command(), *self.relay_flags
 
     def variables_of(self, name):
         return super().variables_of(name) | ({command.DHT_VARIABLE: "1"} if name in self.with_dht else {})
@@ -114,6 +119,23 @@ def test_a_released_relay_that_takes_no_record_over_http_still_serves_a_group(tm
         run.finish()
         assert checks.Export(tmp_path / "model").facts["final"]
         checks.no_traceback(run)
+
+
+def test_a_group_is_listed_and_trains_quietly_although_the_relays_dht_port_is_silent(tmp_path):
+    with (
+        socket.create_server(("127.0.0.1", 0)) as silent,
+        GroupWithDht(tmp_path, with_machines(2), base_of(FIRST)) as run,
+    ):
+        run.relay_flags = "--announce", f"127.0.0.1:{silent.getsockname()[1]}"
+        run.with_dht = run.learners
+        run.gather()
+        run.finetune("model", "--epochs", 0.5)
+        run.wait_ready(run.learners)
+        (url,) = run.wait_printed("relay")["urls"]
+        run.wait(lambda: asyncio.run(listed_over_http(run.status_now()["run"], [url])), "the founder's record")
+        run.finish()
+        assert checks.Export(tmp_path / "model").facts["final"]
+        assert not [name for name in run.learners if "DHT" in run.log(name) or "bootstrap" in run.log(name)]
 
 
 def test_a_trusted_site_has_one_id_which_the_owners_commands_take(tmp_path):
