@@ -43,7 +43,7 @@ def test_the_owner_goes_on_without_most_electors(run: ElectedRun, request: pytes
         declined = pool.submit(reform, str(left), ["all-live"], key=key, confirm=lambda text: False)
     assert "reform 1: the run goes on after entry" in dry_run.result()
     assert "2 of 3 electors will be treated" in dry_run.result()
-    with pytest.raises(ConfigError, match="matches 0 peers"):
+    with pytest.raises(ConfigError, match="matches 0 machines"):
         unknown.result()
     assert declined.result() == "nothing is reformed"
     request.getfixturevalue("short_survey")  # by now the lost electors' offers have expired
