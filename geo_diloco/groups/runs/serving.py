@@ -24,6 +24,7 @@ from geo_diloco.groups.runs.progress import MachineProgress, RunProgress, is_tra
 from geo_diloco.groups.runs.report import adopt_report
 from geo_diloco.groups.runs.succession import Succession, status_with_model
 from geo_diloco.manifest import RunManifest
+from geo_diloco.node.addresses.settings import portless_dht
 from geo_diloco.node.folder.rundir import RunDir, read_manifest
 from geo_diloco.runtime.discovery.contacts import Contacts
 from geo_diloco.runtime.wire.group import AWAITED_MAX, GroupStage, MemberState
@@ -179,7 +180,8 @@ class ServedRun:
         self._relays = settings.get("relay", "") if self._host else ""
         if self._host is not None and self._run in (record := self._host.folder.read()).awaited:
             settings["contacts"] = Contacts(tuple(record.standby_addresses(self._run))).addresses
-        return peer_config_from({"log_level": "warning"} | settings | {"dht_host": NO_HOST})
+        settings |= portless_dht(self._choices.founder, has_relay=bool(self._relays))
+        return peer_config_from({"log_level": "warning"} | settings)
 
     def _open(self, founder: Founder, stack: ExitStack) -> None:
         self.folder = founder.run_dir
@@ -257,7 +259,7 @@ class ServedRun:
     def _follow_own(self, own: OwnLearner, founder: Founder, status: RunStatus, *, has_help: bool) -> MemberState:
         if not (has_help or status.finished):
             own.why_idle = ""
-        own.follow(founder.info.run, founder.info.learner_invite, founder.run_dir)
+        own.follow(founder.info.run, founder.info.peer, founder.run_dir)
         if self._crew is None and own.outcome is not None and not (own.outcome.is_finished or status.finished):
             raise own.outcome.failure or UserError(f"this machine's learner was told to leave; {RESUME}")
         return own.state

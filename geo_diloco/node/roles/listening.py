@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from geo_diloco.common.observability import printable
+from geo_diloco.common.peer_names import machine_of_invite, on_machine
 from geo_diloco.common.wording import brief_text_of, text_of
 from geo_diloco.devices.heap import release_free_memory
 from geo_diloco.errors import BlobError, DirectoryError, RunDirError
@@ -24,11 +25,9 @@ from geo_diloco.node.addresses.settings import (
     address_warning,
     bootstraps_of,
     dht_warning,
-    directory_addresses,
     listen_host,
     read_ports,
     transfer_context_for,
-    uses_dht,
     write_ports,
 )
 from geo_diloco.node.backup.scheduler import BackupScheduler, check_backup_location
@@ -37,6 +36,7 @@ from geo_diloco.node.context import NodeContext
 from geo_diloco.node.endpoints import Endpoints
 from geo_diloco.node.folder.extension import EXTENSION_FILE
 from geo_diloco.node.folder.finished import LATE_FILE
+from geo_diloco.node.folder.rundir import STANDBY_FOLDER, RunDir
 from geo_diloco.node.handlers.dialback import DialBackHandler
 from geo_diloco.node.handlers.evaluation import EvaluationHandler
 from geo_diloco.node.handlers.keeping import KeepHandler
@@ -46,6 +46,7 @@ from geo_diloco.node.handlers.syncer import SyncerHandler
 from geo_diloco.node.loader.data import PeerData
 from geo_diloco.node.machine.hardware import describe_machine
 from geo_diloco.node.roles.base import Node
+from geo_diloco.node.search import open_directory
 from geo_diloco.node.services.proof import ProofCache
 from geo_diloco.node.startup.contacts import ContactBook
 from geo_diloco.node.startup.found import FounderInfo, state_digests, write_founder_info
@@ -54,11 +55,10 @@ from geo_diloco.planning.rules.tuner import Tuner
 from geo_diloco.protocol.effects import RunFinished
 from geo_diloco.protocol.events import BytesMoved, FoundRun, StopRequested
 from geo_diloco.protocol.messages import Commit, Finished
-from geo_diloco.runtime.bootstrap.fallback import FallbackDirectory, PeerDirectory
-from geo_diloco.runtime.bootstrap.http_directory import HttpDirectory
-from geo_diloco.runtime.discovery.dht import Directory
+from geo_diloco.runtime.bootstrap.fallback import PeerDirectory
 from geo_diloco.runtime.net.signing import sign_requests
 from geo_diloco.runtime.transfer.context import TransferContext
+from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.status import RunStatus
 from geo_diloco.system import quote
 
@@ -105,8 +105,6 @@ class ListeningLauncher:
             ctx.log.note("address", warning, level="warning")
         if warning := dht_warning(config, port):
             ctx.log.note("dht address", warning, level="warning")
-        if self._directory is None and not uses_dht(config):
-            self._directory = HttpDirectory(ctx.run, bootstraps_of(config), partial(ctx.log.note, "directory"))
         if self._directory is None:
             self._directory = await self._join_directory(config.dht_port or earlier.dht)
         maddrs = self._directory.visible_maddrs
@@ -128,7 +126,7 @@ class ListeningLauncher:
 
         node._spawn(when_needed(), name="download")
 
-    async def _join_directory(self, port: int) -> Directory:
+    async def _join_directory(self, port: int) -> PeerDirectory:
         """Join the directory on the previous port if possible, so that the addresses in invites stay valid."""
         try:
             return await self._start_directory(port)
@@ -137,24 +135,23 @@ class ListeningLauncher:
                 raise
         return await self._start_directory(0)
 
-    async def _start_directory(self, port: int) -> Directory:
+    async def _start_directory(self, port: int) -> PeerDirectory:
         """Start the directory client. Only a new run without a relay waits for it; others join it in the background."""
         ctx, config = self.ctx, self.ctx.config
-        where = directory_addresses(config.model_copy(update={"dht_port": port}))
-        directory = await FallbackDirectory.start(
-            initial_peers=bootstraps_of(config),
-            addresses=where,
+        directory = await open_directory(
+            bootstraps_of(config),
+            config.model_copy(update={"dht_port": port}),
+            partial(ctx.log.note, "directory"),
+            client_mode=bool(config.relay),  # the DHT port is not relayed
             identity=ctx.identity,
             identity_path=ctx.run_dir.root / "dht.key",
-            client_mode=bool(config.relay),  # the DHT port is not relayed
             state_dir=ctx.run_dir.directory,
-            on_status=lambda status: ctx.log.note("directory", status),
         )
         try:
             directory.learn((await self._book.read()).maddrs)
             with suppress(TimeoutError):
                 async with asyncio.timeout(None if ctx.loaded is None and not config.relay else HEAD_START_S):
-                    await directory.wait_joined()
+                    await directory.wait_readable()
         except BaseException:
             await directory.close()
             raise
@@ -204,6 +201,9 @@ class ListeningNode(Node):
     ) -> None:
         """`endpoints` must be listening, because the state machine's first messages contain its address."""
         hello = describe_machine(endpoints.address, name=ctx.config.name)
+        if machine := _machine_of(ctx):
+            hello = replace(hello, host=on_machine(hello.host, machine))
+        self._host = hello.host
         super().__init__(ctx, hello, transfers, book, directory, endpoints.relay_problem)
         self._endpoints = endpoints
         self.locator.relayed_addresses = endpoints.relays.addresses
@@ -240,7 +240,7 @@ class ListeningNode(Node):
         """Found or resume the run, which is served on `port`. The search for the syncer begins at `first`."""
         ctx = self.ctx
         await self._begin()
-        self._endpoints.begin(self)
+        self._endpoints.begin(self, self._host)
         self._spawn(self._tune(), name="tuning")
         self._spawn(self._report_moving_bytes(), name="closing")
         self._spawn(self.rollback.watch(), name="loss")
@@ -476,6 +476,15 @@ class ListeningNode(Node):
         last = self.ctx.chain.entry(core.election.best.digest)
         reason = last.reason if isinstance(last, Finished) else core.ledger.finished
         return None if reason is None else text_of(reason)
+
+
+def _machine_of(ctx: NodeContext) -> str:
+    """Return the id of a standby's membership, or else that of the learner in whose folder it lives, or ""."""
+    grant = ctx.invite.grant if ctx.invite else None
+    if grant is not None and (member := machine_of_invite(grant.name)):
+        return member
+    key = RunDir(ctx.run_dir.root.parent).identity_key
+    return Identity.load_or_create(key).peer_id if ctx.run_dir.root.name == STANDBY_FOLDER and key.exists() else ""
 
 
 def _ms_since(path: Path) -> int:
