@@ -320,15 +320,8 @@ def _build(
     return Layout(tuple(sorted(specs, key=lambda spec: (spec.fragment, spec.offset))))
 
 
-def gather(
-    tensors: Mapping[str, Tensor],
-    layout: Layout,
-    fragment: int,
-    *,
-    minus: Tensor | None = None,
-    out: Tensor | None = None,
-) -> Tensor:
-    """Copy a fragment's tensors into one float32 CPU vector, and subtract the vector `minus` if it is given.
+def gather(tensors: Mapping[str, Tensor], layout: Layout, fragment: int, *, out: Tensor | None = None) -> Tensor:
+    """Copy a fragment's tensors into one float32 CPU vector.
 
     The result is written to `out` if that is given.
     """
@@ -337,37 +330,20 @@ def gather(
     if out is None:
         out = zero_vector(size)
     _check_vector(out, size)
-    if minus is not None:
-        _check_vector(minus, size)
     with torch.no_grad():
         for spec in specs:
-            part, source = spec.view(out), _lookup(tensors, spec)
-            if minus is None:
-                part.copy_(source)
-            elif _is_cpu_float32(source):
-                torch.sub(source, spec.view(minus), out=part)  # one pass, because training is waiting
-            else:
-                part.copy_(source).sub_(spec.view(minus))
+            spec.view(out).copy_(_lookup(tensors, spec))
     return out
 
 
-def scatter_(
-    vector: Tensor, tensors: Mapping[str, Tensor], layout: Layout, fragment: int, *, plus: Tensor | None = None
-) -> None:
-    """Copy a fragment's vector, added to `plus` if given, into the tensors. They keep their dtypes and devices."""
+def scatter_(vector: Tensor, tensors: Mapping[str, Tensor], layout: Layout, fragment: int) -> None:
+    """Copy a fragment's vector into the tensors. They keep their dtypes and devices."""
     specs = layout.of(fragment)
-    for each in (vector, plus):
-        if each is not None:
-            _check_vector(each, layout.num_elements[fragment])
+    _check_vector(vector, layout.num_elements[fragment])
     targets = [(spec, _lookup(tensors, spec)) for spec in specs]  # check every tensor before writing any
     with torch.no_grad():
         for spec, target in targets:
-            if plus is None:
-                target.copy_(spec.view(vector))
-            elif _is_cpu_float32(target):
-                torch.add(spec.view(vector), spec.view(plus), out=target)
-            else:
-                target.copy_(spec.view(vector) + spec.view(plus))
+            target.copy_(spec.view(vector))
 
 
 def fragment_digest(vector: Tensor) -> Digest:
@@ -449,11 +425,6 @@ def _lookup(tensors: Mapping[str, Tensor], spec: TensorSpec) -> Tensor:
     if tuple(tensor.shape) != spec.shape:
         raise LayoutError(f"tensor {spec.name!r} has shape {tuple(tensor.shape)}, but the layout has {spec.shape}")
     return spec.select(tensor.detach())
-
-
-def _is_cpu_float32(tensor: Tensor) -> bool:
-    """Return whether the tensor is float32 on the CPU, so that arithmetic with a vector needs no conversion."""
-    return tensor.dtype == torch.float32 and tensor.device.type == "cpu"
 
 
 def _check_vector(vector: Tensor, size: int) -> None:

@@ -70,11 +70,9 @@ def l2_norm(vector: Tensor) -> float:
     return math.sqrt(sum_of_squares(vector))
 
 
-def sum_of_squares(vector: Tensor, total: float = 0.0) -> float:
-    """Add the vector's squares to `total` in float64.
-
-    Passing a vector in pieces gives identical bits if their lengths are multiples of 8192.
-    """
+def sum_of_squares(vector: Tensor) -> float:
+    """Sum the vector's squares in float64."""
+    total = 0.0
     values = vector.detach().numpy()
     work = np.empty(min(_NORM_ELEMENTS, len(values)))
     for start in range(0, len(values), _NORM_ELEMENTS):

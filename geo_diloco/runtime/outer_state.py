@@ -75,8 +75,6 @@ class MergeOutcome:
     """The unweighted mean L2 norm of the participants' deltas."""
     rho: float | None
     """The cosine between this update and the fragment's previous one, or None if that is unknown."""
-    num_degenerate: int
-    """The number of tensors whose merged gradient is zero because the learners' deltas cancelled each other out."""
 
     def answer(self, order: Merge, update: BlobRef) -> Merged:
         """Return the `Merged` event for the core. `update` refers to the stored frame."""
@@ -472,7 +470,7 @@ class OuterState:
         buffers = BufferMerge(layout, fragment)
         norms = [self._add(merging, buffers, order, each, read, sync.late_form, scratch_N) for each in order.inputs]
         longest = max(zip(norms, order.inputs, strict=True), key=lambda pair: pair[0])[1].peer if norms else None
-        merged = merging.result(portion=order.portion)
+        merging.result(portion=order.portion)
         new_buffers.copy_(buffers.result(layout.split(fragment, state.theta_N)[1], portion=order.portion))
         try:
             has_kernel = order.codec.name == "int4" and type(self._optimizer) is outer.Nesterov
@@ -489,7 +487,6 @@ class OuterState:
             momentum_digest=step.preview.momentum_digest,
             rbar=sum(norms) / len(norms) if norms else 0.0,
             rho=step.rho,
-            num_degenerate=merged.num_degenerate,
         )
 
     def _stage(self, order: Merge, residual_N: Tensor, step: _Step) -> None:

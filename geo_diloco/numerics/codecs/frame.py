@@ -180,16 +180,9 @@ def decode(
     return out
 
 
-def decoded_chunks(
-    frame: Bytes,
-    *,
-    num_elements: int,
-    layout_digest: Digest,
-    fragment: int,
-    spec: CodecSpec | None = None,
-) -> Iterator[Tensor]:
+def decoded_chunks(frame: Bytes, *, num_elements: int, layout_digest: Digest, fragment: int) -> Iterator[Tensor]:
     """Like `decode`, but yield the vector in chunks. Each chunk is overwritten by the next."""
-    opened = _open(frame, num_elements, layout_digest, fragment, spec)
+    opened = _open(frame, num_elements, layout_digest, fragment, None)
     scratch: Floats = np.empty(min(CHUNK_ELEMENTS, num_elements), dtype=np.float32)
     for index, start in enumerate(range(0, num_elements, CHUNK_ELEMENTS)):
         chunk = scratch[: min(CHUNK_ELEMENTS, num_elements - start)]

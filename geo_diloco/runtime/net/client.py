@@ -11,7 +11,7 @@ import json
 import random
 import re
 import time
-from collections.abc import AsyncIterator, Callable, Collection, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass
 from functools import partial
@@ -436,16 +436,9 @@ async def fetch_base(
     return Signed.from_line(body) if body else None
 
 
-async def fetch_snapshot(
-    session: Session,
-    base_url: str,
-    fragments: Collection[int] | None = None,
-    *,
-    counters: ByteCounters | None = None,
-) -> Signed | None:
+async def fetch_snapshot(session: Session, base_url: str, *, counters: ByteCounters | None = None) -> Signed | None:
     """Fetch the unverified description of the peer's newest snapshot, without its blobs, or None if it has none."""
-    query = "" if fragments is None else "?fragments=" + ",".join(str(p) for p in sorted(fragments))
-    body = await _get_body(session, f"{base_url}/v1/snapshot{query}", bytes_max=LINE_BYTES_MAX, counters=counters)
+    body = await _get_body(session, f"{base_url}/v1/snapshot", bytes_max=LINE_BYTES_MAX, counters=counters)
     return Signed.from_line(body) if body else None
 
 

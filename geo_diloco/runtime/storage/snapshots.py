@@ -206,10 +206,6 @@ class SnapshotStore:
         for each in [each for each in holders if self._clock() - each.at < DOWNLOAD_IDLE_S] or holders:
             each.at = each.read_at = self._clock()
 
-    def make(self, position: ChainPosition) -> StoredSnapshot:
-        """Capture and store a snapshot on the calling thread."""
-        return self.store(self.capture(position))
-
     def capture(self, position: ChainPosition) -> Capture:
         """Take references to the outer state, which must be at `position`. Copies nothing."""
         for p, head in enumerate(position.heads):

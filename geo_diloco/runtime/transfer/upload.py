@@ -43,7 +43,6 @@ async def upload_blob(
     *,
     stall_s: float = STALL_S,
     there: RemoteCopy = "maybe",
-    what: str = "",
     on_sent: Callable[[], None] = lambda: None,
 ) -> int:
     """Upload an announced blob, wait until every piece is confirmed, and return the rate in bytes per second.
@@ -62,7 +61,7 @@ async def upload_blob(
         transfer.on_sent = on_sent
     channel = _UploadChannel(transfer, base_url, there)
     for _ in range(ROUNDS_MAX):
-        failures = await transfer.run([(channel, 0.0)], "up", what)
+        failures = await transfer.run([(channel, 0.0)], "up", "")
         for failure in failures.values():
             raise final(failure)
         if channel.is_complete:

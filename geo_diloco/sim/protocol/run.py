@@ -307,7 +307,3 @@ def _assertion_location(error: AssertionError) -> str:
     """Describe the location of an assertion that has no message."""
     frame = traceback.extract_tb(error.__traceback__)[-1]
     return f"assertion in {frame.name}, {frame.filename.rpartition('/')[2]}:{frame.lineno}: {frame.line}"
-
-
-def simulate(plan: Plan) -> Outcome:
-    return Run(plan).go()

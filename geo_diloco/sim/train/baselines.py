@@ -11,7 +11,6 @@ import copy
 import math
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
-from itertools import repeat
 
 import torch
 from torch import nn
@@ -68,15 +67,6 @@ def synchronous_diloco(
             learner.model.load_state_dict(theta.state_dict())
         watch(sum(each.num_tokens for each in learners), theta)
     return BaselineResult(heldout=_heldout(manifest, theta), num_tokens=sum(each.num_tokens for each in learners))
-
-
-def data_parallel(
-    manifest: RunManifest, num_learners: int, num_steps: int, *, watch: Watch = _no_watch
-) -> BaselineResult:
-    """Train one model for `num_steps` steps, each on the mean gradient of one batch per learner."""
-    return elastic_data_parallel(
-        manifest, repeat(range(num_learners), num_steps), num_learners * num_steps, watch=watch
-    )
 
 
 def elastic_data_parallel(

@@ -17,10 +17,10 @@ from geo_diloco.protocol.schedule import first_due_steps
 from geo_diloco.protocol.syncer import weights
 from geo_diloco.sim.protocol.plans import Plan
 from geo_diloco.sim.protocol.process import Process
-from geo_diloco.sim.protocol.run import Run, simulate
+from geo_diloco.sim.protocol.run import Run
 from geo_diloco.sim.protocol.world import Watch
 from tests.support.hash_seeds import printed_under_another_hash_seed
-from tests.support.protocol.plans import fault_free_plan, faulty_plan, hosts, lockstep_plan, lost_learner_plan
+from tests.support.protocol.plans import fault_free_plan, faulty_plan, hosts, lockstep_plan, lost_learner_plan, simulate
 from tests.support.tiers import weekly
 
 

@@ -16,9 +16,9 @@ from geo_diloco.protocol.messages import Commit, Finished
 from geo_diloco.sim.protocol.disk import SignedEntry
 from geo_diloco.sim.protocol.plans import FOUNDER, HandlerTimes, HostPlan, Plan, PlannedFault, drawn_plan, learners
 from geo_diloco.sim.protocol.process import Process
-from geo_diloco.sim.protocol.run import Run, simulate
+from geo_diloco.sim.protocol.run import Run
 from geo_diloco.sim.protocol.world import Watch
-from tests.support.protocol.plans import failover_plan, faulty_plan
+from tests.support.protocol.plans import failover_plan, faulty_plan, simulate
 from tests.support.tiers import weekly
 
 STANDBY = HostPlan(serves=True, elects=True)

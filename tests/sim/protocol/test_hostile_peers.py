@@ -18,9 +18,10 @@ from geo_diloco.protocol.peer import PeerMachine
 from geo_diloco.sim.protocol import byzantine
 from geo_diloco.sim.protocol.chain_checkers import AuthorityChecker
 from geo_diloco.sim.protocol.plans import ACTOR, drawn_plan
-from geo_diloco.sim.protocol.run import Run, Violation, simulate
+from geo_diloco.sim.protocol.run import Run, Violation
 from geo_diloco.sim.protocol.world import Watch
 from tests.support.protocol.election_plans import fault, plan_of
+from tests.support.protocol.plans import simulate
 
 HANDOVERS = plan_of(
     *(fault("hand over", 8 + 4 * turn, successor=1 + turn % 2) for turn in range(4)),

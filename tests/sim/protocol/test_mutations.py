@@ -37,10 +37,10 @@ from geo_diloco.protocol.syncer.membership import Member
 from geo_diloco.protocol.syncer.open_rounds import OpenRounds
 from geo_diloco.protocol.syncer.quorum import QuorumDecision, decide
 from geo_diloco.sim.protocol.plans import drawn_plan
-from geo_diloco.sim.protocol.run import Violation, simulate
+from geo_diloco.sim.protocol.run import Violation
 from geo_diloco.sim.protocol.scenarios import play, scenarios
 from tests.support.protocol.election_plans import fault, plan_of
-from tests.support.protocol.plans import failover_plan, faulty_plan, lost_learner_plan
+from tests.support.protocol.plans import failover_plan, faulty_plan, lost_learner_plan, simulate
 
 Patch = pytest.MonkeyPatch
 Mutation = Callable[[Patch], None]

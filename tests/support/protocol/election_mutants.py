@@ -27,8 +27,9 @@ from geo_diloco.protocol.election.state import ElectionRules, ElectionState
 from geo_diloco.protocol.election.tenure import Tenure
 from geo_diloco.protocol.election.voting import Verdict, may_vote
 from geo_diloco.protocol.reasons import Reason, Why
-from geo_diloco.sim.protocol.run import Violation, simulate
+from geo_diloco.sim.protocol.run import Violation
 from tests.support.protocol.election_plans import election_plan
+from tests.support.protocol.plans import simulate
 
 Patch = pytest.MonkeyPatch
 

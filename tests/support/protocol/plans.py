@@ -11,10 +11,14 @@ from dataclasses import replace
 
 from geo_diloco.manifest import ElectionSpec, StopSpec, SyncSpec
 from geo_diloco.sim.protocol.plans import FOUNDER, PERMANENT_MS, FaultKind, HostPlan, Odds, Plan, PlannedFault, learners
-from geo_diloco.sim.protocol.run import simulate
+from geo_diloco.sim.protocol.run import Outcome, Run
 
 FOUNDER_ALONE = ElectionSpec(electors=1, lease_seconds=3.0)
 KINDS: tuple[FaultKind, ...] = ("crash", "crash", "freeze", "cut", "leave")
+
+
+def simulate(plan: Plan) -> Outcome:
+    return Run(plan).go()
 
 
 def digest_of(plan: Plan) -> str:

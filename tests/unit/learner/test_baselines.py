@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from typing import Any
 
 import pytest
 import torch
@@ -13,9 +14,14 @@ from geo_diloco.learner.loop.builtin import inner_step, make_optimizer, training
 from geo_diloco.manifest import DataSpec, EvalSpec, InnerSpec, ModelSpec, OuterSpec, RunManifest, SyncSpec
 from geo_diloco.models.builder import build_model
 from geo_diloco.planning.recipes.presets import demo_manifest
-from geo_diloco.sim.train.baselines import alone, data_parallel, synchronous_diloco
+from geo_diloco.sim.train.baselines import BaselineResult, alone, elastic_data_parallel, synchronous_diloco
 
 STEPS = 6
+
+
+def data_parallel(manifest: RunManifest, num_learners: int, num_steps: int, **options: Any) -> BaselineResult:
+    """Train one model for `num_steps` steps, each on the mean gradient of one batch per learner."""
+    return elastic_data_parallel(manifest, [range(num_learners)] * num_steps, num_learners * num_steps, **options)
 
 
 @pytest.fixture(scope="module")

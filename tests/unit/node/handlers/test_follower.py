@@ -36,6 +36,7 @@ from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.signed import Signed, seal_entry, seal_snapshot
 from tests.support.node.fake_core import RecordingCore
 from tests.support.runtime.samples import BOOT, RUN, commit, header
+from tests.support.runtime.snapshots import make_snapshot
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
 
@@ -348,7 +349,7 @@ def test_pruning_deletes_updates_and_keeps_entries_on_disk(tmp_path: Path) -> No
 
 def test_commits_evicted_from_memory_are_read_from_disk(tmp_path: Path) -> None:
     async def talk(it: Peer) -> None:
-        it.shelf.write(it.shelf.make(standing(it, 0, None)))
+        it.shelf.write(make_snapshot(it.shelf, standing(it, 0, None)))
         commits = it.commits(3)
         it.know(commits)
         await it.driver.wait_until(lambda: len(it.core.events_of(EntryStored)) == 3)
@@ -365,7 +366,7 @@ def test_loading_a_remote_snapshot_makes_a_local_one_due(tmp_path: Path) -> None
     async def talk(it: Peer) -> None:
         commits = it.commits(3, held=True)
         it.snapshots = [seal_snapshot(snapshot_of(it, commits), Identity.generate())]
-        it.shelf.write(it.shelf.make(standing(it, 0, None)))
+        it.shelf.write(make_snapshot(it.shelf, standing(it, 0, None)))
         it.store.delete(commits[0].update)
         it.know(commits)
         assert not it.shelf.is_due(3)
@@ -402,7 +403,7 @@ def test_a_fragment_is_rebuilt_from_a_local_snapshot_and_updates(tmp_path: Path)
     """As after a term whose merges did not become durable."""
 
     async def talk(it: Peer) -> None:
-        it.shelf.write(it.shelf.make(standing(it, 0, None)))
+        it.shelf.write(make_snapshot(it.shelf, standing(it, 0, None)))
         commits = it.commits(3)
         it.know(commits)
         it.outer.start_fragment(P0, torch.full((N,), 9.0))  # what we merged ourselves

@@ -29,6 +29,7 @@ from geo_diloco.runtime.driver import JOBS_MAX, Driver, Worker
 from geo_diloco.runtime.storage.snapshots import ChainPosition, position_of
 from tests.support.node.contexts import node_context
 from tests.support.node.fake_core import ANN, P0, UP, RecordingCore
+from tests.support.runtime.snapshots import make_snapshot
 
 N = 96
 LAYOUT = Layout((TensorSpec("w", (8, 12), "float32", 0, 0, N, False),))
@@ -214,7 +215,7 @@ def test_deleting_a_contribution_keeps_an_update_with_the_same_digest(tmp_path: 
 
     async def talk(it: Syncer) -> None:
         await it.found()
-        kept = it.shelf.make(standing_of_theta_0(it))
+        kept = make_snapshot(it.shelf, standing_of_theta_0(it))
         update = (await it.merge(it.store.put(frame_of(torch.ones(N) / N)))).update
         for blob in [update, *kept.snapshot.theta, *kept.snapshot.momentum]:
             for named in (blob, BlobRef(blob.digest, blob.size + 1)):

@@ -27,7 +27,7 @@ from geo_diloco.runtime.server.app import HttpServer
 from geo_diloco.runtime.storage.pieces import BlobStatus, headers_from_status
 from geo_diloco.runtime.storage.store import PIECE_BYTES, blob_ref, piece_digests
 from geo_diloco.runtime.wire.identity import Identity
-from geo_diloco.runtime.wire.signed import seal_snapshot
+from geo_diloco.runtime.wire.signed import Signed, seal_snapshot
 from tests.support.runtime.samples import MANIFEST, RUN, RememberingPort, Served, bytes_of, chain_of, snapshot
 from tests.support.runtime.servers import ask, with_server
 
@@ -160,7 +160,9 @@ def test_a_snapshot_is_fetched_when_there_is_one(tmp_path: Path) -> None:
     async def talk(it: Served) -> None:
         assert await fetch_snapshot(it.session, it.url) is None
         it.port.newest_snapshot = seal_snapshot(snapshot(), ME)
-        assert await fetch_snapshot(it.session, it.url, {0, 2}) == it.port.newest_snapshot
+        assert await fetch_snapshot(it.session, it.url) == it.port.newest_snapshot
+        async with it.session.get(f"{it.url}/v1/snapshot?fragments=0,2") as response:
+            assert Signed.from_line(await response.read()) == it.port.newest_snapshot
         assert await error_of(it, "GET", "/v1/snapshot?fragments=0,x") == (400, "bad-number")
 
     with_server(tmp_path, talk)

@@ -29,6 +29,7 @@ from geo_diloco.runtime.storage.snapshots import (
 from geo_diloco.runtime.storage.store import BlobStore
 from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.signed import open_snapshot
+from tests.support.runtime.snapshots import make_snapshot
 
 N = 8
 LAYOUT = Layout((TensorSpec("w", (2, 4), "float32", 0, 0, N, False),))
@@ -88,7 +89,7 @@ def fixture(tmp_path: Path) -> Iterator[SnapshotFixture]:
 
 
 def test_a_snapshot_records_its_chain_position_and_syncer(fixture: SnapshotFixture) -> None:
-    kept = fixture.snapshots.make(fixture.position())
+    kept = make_snapshot(fixture.snapshots, fixture.position())
     assert open_snapshot(kept.signed) == kept.snapshot
     loaded = snapshot_loaded_event(kept.snapshot, whole_chain=True)
     position = fixture.position()
@@ -99,18 +100,18 @@ def test_a_snapshot_records_its_chain_position_and_syncer(fixture: SnapshotFixtu
 
 def test_an_unchanged_snapshot_is_reused_and_a_damaged_one_is_rebuilt(fixture: SnapshotFixture) -> None:
     fixture.set_theta(2.0)
-    first = fixture.snapshots.make(fixture.position())
-    assert fixture.snapshots.make(fixture.position()) is first
+    first = make_snapshot(fixture.snapshots, fixture.position())
+    assert make_snapshot(fixture.snapshots, fixture.position()) is first
     blob = first.snapshot.theta[0]
     (fixture.root / "blobs" / blob.digest).write_bytes(bytes(blob.size))
     with pytest.raises(BlobError, match="damaged"):
         fixture.store.read_piece(blob, 0)
-    assert fixture.snapshots.make(fixture.position()).signed.digest == first.signed.digest
+    assert make_snapshot(fixture.snapshots, fixture.position()).signed.digest == first.signed.digest
     assert fixture.store.get(blob)
 
 
 def test_a_recent_snapshot_is_reused_only_within_its_term(fixture: SnapshotFixture) -> None:
-    first = fixture.snapshots.make(fixture.position(1))
+    first = make_snapshot(fixture.snapshots, fixture.position(1))
     fixture.now = 4.0
     assert fixture.snapshots.recent(fixture.position(2), age_s_max=5.0) is first
     assert fixture.snapshots.recent(fixture.position(2, term=Term(2)), age_s_max=5.0) is None
@@ -120,9 +121,9 @@ def test_a_recent_snapshot_is_reused_only_within_its_term(fixture: SnapshotFixtu
 
 def test_a_fragment_is_stored_again_if_another_entry_produced_its_version(fixture: SnapshotFixture) -> None:
     """After a fork, the same version number can stand for different weights."""
-    first = fixture.snapshots.make(fixture.position(1))
+    first = make_snapshot(fixture.snapshots, fixture.position(1))
     fixture.set_theta(1.0)
-    second = fixture.snapshots.make(fixture.position(2))
+    second = make_snapshot(fixture.snapshots, fixture.position(2))
     assert first.snapshot.theta != second.snapshot.theta
 
 
@@ -130,16 +131,16 @@ def test_a_position_that_does_not_match_the_outer_state_raises(fixture: Snapshot
     position = fixture.position()
     ahead = replace(position, heads=(replace(position.heads[0], version=Version(1)),))
     with pytest.raises(LocalProtocolError, match="the state is at 0"):
-        fixture.snapshots.make(ahead)
+        make_snapshot(fixture.snapshots, ahead)
 
 
 def test_a_written_snapshot_is_restored_and_a_dropped_one_is_not(fixture: SnapshotFixture) -> None:
     assert fixture.snapshots.is_due(0)
-    written = fixture.snapshots.make(fixture.position(1))
+    written = make_snapshot(fixture.snapshots, fixture.position(1))
     fixture.snapshots.write(written)
     assert not fixture.snapshots.is_due(SAVE_EVERY_COMMITS - 1) and fixture.snapshots.is_due(SAVE_EVERY_COMMITS)
     fixture.set_theta(1.0)
-    fixture.snapshots.drop(fixture.snapshots.make(fixture.position(2)))
+    fixture.snapshots.drop(make_snapshot(fixture.snapshots, fixture.position(2)))
     again = SnapshotFixture(fixture.root)
     assert again.snapshots.restore() == written.snapshot
     assert again.snapshots.newest_for(P0, Version(0)) == written.snapshot
@@ -151,7 +152,7 @@ def test_the_older_snapshot_survives_a_restart_as_a_fallback(fixture: SnapshotFi
     written = []
     for seq in (1, 2):
         fixture.set_theta(float(seq))
-        written.append(fixture.snapshots.make(fixture.position(seq)))
+        written.append(make_snapshot(fixture.snapshots, fixture.position(seq)))
         fixture.snapshots.write(written[-1])
     again = SnapshotFixture(fixture.root)
     assert again.snapshots.restore() == written[1].snapshot
@@ -167,13 +168,13 @@ def test_snapshots_abandoned_by_a_reform_are_not_restored(fixture: SnapshotFixtu
     """The abandoned snapshots have higher sequence numbers than the new ones."""
     for seq in (7, 8):
         fixture.set_theta(float(seq))
-        fixture.snapshots.write(fixture.snapshots.make(fixture.position(seq)))
+        fixture.snapshots.write(make_snapshot(fixture.snapshots, fixture.position(seq)))
     fixture.set_theta(1.0)
-    after_reform = fixture.snapshots.make(fixture.position(5, lineage=1, term=Term(2)))
+    after_reform = make_snapshot(fixture.snapshots, fixture.position(5, lineage=1, term=Term(2)))
     fixture.snapshots.write(after_reform)
     assert SnapshotFixture(fixture.root).snapshots.restore() == after_reform.snapshot
     fixture.set_theta(2.0)
-    later = fixture.snapshots.make(fixture.position(6, lineage=1, term=Term(2)))
+    later = make_snapshot(fixture.snapshots, fixture.position(6, lineage=1, term=Term(2)))
     fixture.snapshots.write(later)
     assert SnapshotFixture(fixture.root).snapshots.restore() == later.snapshot
 
@@ -188,7 +189,7 @@ def test_a_snapshot_is_due_after_the_chain_is_rolled_back(fixture: SnapshotFixtu
         momentum_digest=fragment_digest(torch.zeros(N)),
     )
     heads = (replace(fixture.position().heads[0], version=Version(100)),)
-    fixture.snapshots.write(fixture.snapshots.make(fixture.position(1, heads=heads)))
+    fixture.snapshots.write(make_snapshot(fixture.snapshots, fixture.position(1, heads=heads)))
     assert not fixture.snapshots.is_due(100) and fixture.snapshots.is_due(99)
 
 
@@ -209,7 +210,7 @@ def test_a_finished_ledgers_position_excludes_the_finished_entry() -> None:
 def advance(fixture: SnapshotFixture, seq: int) -> None:
     fixture.now += 10.0
     fixture.set_theta(float(seq))
-    fixture.snapshots.write(fixture.snapshots.make(fixture.position(seq)))
+    fixture.snapshots.write(make_snapshot(fixture.snapshots, fixture.position(seq)))
 
 
 def num_thetas(fixture: SnapshotFixture) -> int:
@@ -245,5 +246,5 @@ def test_a_failed_snapshot_leaves_no_blobs(fixture: SnapshotFixture, monkeypatch
     answers = iter(["", "disk full"])
     monkeypatch.setattr(fixture.store, "why_full", lambda needed: next(answers))
     with pytest.raises(BlobError, match="disk full"):
-        fixture.snapshots.make(fixture.position())
+        make_snapshot(fixture.snapshots, fixture.position())
     assert not list((fixture.root / "blobs").iterdir())
