@@ -1,10 +1,11 @@
-"""Exponential backoff for retries, and the cancelling of attempts that are no longer needed."""
+"""Exponential backoff for retries, limited waits, and the cancelling of attempts that are no longer needed."""
 
 from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Collection
+from collections.abc import AsyncIterator, Collection
+from contextlib import asynccontextmanager, suppress
 from typing import Any
 
 DISK_RETRY_S = 1.0
@@ -27,6 +28,14 @@ class Backoff:
 
     async def wait(self) -> None:
         await asyncio.sleep(self.next_s())
+
+
+@asynccontextmanager
+async def at_most(limit_s: float | None) -> AsyncIterator[None]:
+    """Leave the block after `limit_s` seconds, or on any other TimeoutError, without raising."""
+    with suppress(TimeoutError):
+        async with asyncio.timeout(limit_s):
+            yield
 
 
 async def cancel_all(tasks: Collection[asyncio.Future[Any]]) -> None:

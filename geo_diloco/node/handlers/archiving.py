@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from contextlib import closing, suppress
+from contextlib import closing
 from functools import partial
 
+from geo_diloco.common.retry import at_most
 from geo_diloco.manifest import Seq
 from geo_diloco.node.context import NodeContext
 from geo_diloco.node.folder.evaluators import newest_evaluators
@@ -119,13 +120,12 @@ class ArchiveHandler:
 
         seen = news()
         while True:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(ARCHIVE_POLL_S):
-                    has_cost = False
-                    while not has_cost:
-                        await driver.wait_until(has_news)
-                        seen = news()
-                        has_cost = core.ledger.finished is not None or _running_cost(driver) is not None
+            async with at_most(ARCHIVE_POLL_S):
+                has_cost = False
+                while not has_cost:
+                    await driver.wait_until(has_news)
+                    seen = news()
+                    has_cost = core.ledger.finished is not None or _running_cost(driver) is not None
             await self._archive_by_metric(driver)
 
     async def _archive_by_metric(self, driver: Driver) -> None:

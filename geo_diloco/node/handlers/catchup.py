@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
 
+from geo_diloco.common.retry import at_most
 from geo_diloco.errors import RemoteProtocolError, TransferError
 from geo_diloco.node.context import NodeContext
 from geo_diloco.node.handlers.follower import SKIPPED_VERSIONS_MIN
@@ -40,9 +40,8 @@ class CatchUpHandler:
         core = self._driver.core
         while True:
             head = core.election.head
-            with suppress(TimeoutError):
-                async with asyncio.timeout(STALLED_S):
-                    await refused.wait()
+            async with at_most(STALLED_S):
+                await refused.wait()
             is_stalled = core.seeks and not is_admitted() and core.election.head == head
             if refused.is_set() or is_stalled or core.chain.is_stranded:
                 refused.clear()

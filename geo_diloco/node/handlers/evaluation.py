@@ -21,6 +21,7 @@ from dataclasses import dataclass, field
 from functools import cached_property, partial
 
 from geo_diloco.common.machine_settings import NO_HOST
+from geo_diloco.common.retry import at_most
 from geo_diloco.data.chat.batch import Batch
 from geo_diloco.devices.accelerators import accelerator_type
 from geo_diloco.errors import DataError
@@ -225,9 +226,8 @@ class EvaluationHandler:
             return core.has_evaluators or not (core.awaits_devices or core.uses_accelerators)
 
         if core.is_ending and newest_evaluators(self._ctx.run_dir, core.ledger.heldout):
-            with suppress(TimeoutError):
-                async with asyncio.timeout(RETURN_S):
-                    await driver.wait_until(is_settled)
+            async with at_most(RETURN_S):
+                await driver.wait_until(is_settled)
 
     async def _answer(self, driver: Driver, seq: Seq, thetas: asyncio.Future[Weights]) -> None:
         core = driver.core
@@ -260,9 +260,8 @@ class EvaluationHandler:
         await driver.wait_until(
             lambda: self._order is not order or self._is_slow is not None or not driver.core.has_evaluators
         )
-        with suppress(TimeoutError):
-            async with asyncio.timeout(0 if self._model.is_mapped or self._has_timed_out else END_WAIT_S):
-                await driver.wait_until(lambda: self._order is not order)
+        async with at_most(0 if self._model.is_mapped or self._has_timed_out else END_WAIT_S):
+            await driver.wait_until(lambda: self._order is not order)
         if self._order is order:
             self._order, self._has_timed_out = None, True
             driver.feed(Evaluated(order.seq, None))

@@ -18,7 +18,7 @@ from typing import Protocol
 
 from torch import Tensor
 
-from geo_diloco.common.retry import DISK_RETRY_S, Backoff, cancel_all
+from geo_diloco.common.retry import DISK_RETRY_S, Backoff, at_most, cancel_all
 from geo_diloco.errors import (
     BlobError,
     DigestMismatch,
@@ -195,9 +195,8 @@ class FollowerHandler:
     async def _pause(self, backoff: Backoff) -> None:
         """Wait after a failed fetch. A new request ends the wait, because the syncer may have changed."""
         self._requested.clear()
-        with suppress(TimeoutError):
-            async with asyncio.timeout(backoff.next_s()):
-                await self._requested.wait()
+        async with at_most(backoff.next_s()):
+            await self._requested.wait()
 
     async def _fetch_entries_once(self, from_seq: int) -> None:
         if self._skip_ahead is not None and await self._skip_ahead():
@@ -318,8 +317,7 @@ class FollowerHandler:
                     if fetching.done():
                         fetching.result()
                 finally:
-                    fetching.cancel()
-                    await asyncio.gather(fetching, return_exceptions=True)
+                    await cancel_all([fetching])
                 if pushed.is_set() and not self._ctx.store.has(update):
                     pushed.clear()
                     arriving = asyncio.ensure_future(pushed.wait())

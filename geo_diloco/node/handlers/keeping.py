@@ -13,13 +13,14 @@ import threading
 import time
 from bisect import bisect_left
 from collections.abc import AsyncIterator, Iterable
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from dataclasses import replace
 
 import torch
 from torch import Tensor
 
 from geo_diloco.common.observability import size_text
+from geo_diloco.common.retry import at_most
 from geo_diloco.errors import BlobError, DiskShortageError, RemoteProtocolError, TransferError
 from geo_diloco.manifest import EvalSpec
 from geo_diloco.node.context import NodeContext
@@ -273,9 +274,8 @@ class KeepHandler:
         while True:
             term = core.ledger.term
             await self._copy_missed()
-            with suppress(TimeoutError):
-                async with asyncio.timeout(COPY_EVERY_S):
-                    await self._driver.wait_until(lambda: core.ledger.term != term)  # noqa: B023
+            async with at_most(COPY_EVERY_S):
+                await self._driver.wait_until(lambda: core.ledger.term != term)  # noqa: B023
 
     async def _copy_missed(self) -> set[Shortfall]:
         await asyncio.to_thread(self._publish)  # for the others, even if this server knows none of them

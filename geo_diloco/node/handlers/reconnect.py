@@ -10,11 +10,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
-from contextlib import aclosing, suppress
+from contextlib import aclosing
 from dataclasses import dataclass, field
 
 from geo_diloco.common.observability import EventLog, Level
-from geo_diloco.common.retry import Backoff, cancel_all
+from geo_diloco.common.retry import Backoff, at_most, cancel_all
 from geo_diloco.errors import RefusedError, RemoteProtocolError, TransferError
 from geo_diloco.manifest import PeerId
 from geo_diloco.node.handlers.links import NONCE, Links
@@ -143,9 +143,8 @@ class Reconnector:
                 backoff.reset()
             if self._hint is None and not self._has_stopped():
                 self._wake.clear()
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(backoff.next_s()):
-                        await self._wake.wait()
+                async with at_most(backoff.next_s()):
+                    await self._wake.wait()
 
     async def _search_once(self) -> bool:
         """Dial the candidates in turn until interrupted. Return whether a connection lasted `LASTED_S`."""

@@ -11,9 +11,10 @@ import json
 import secrets
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine, Iterable, Mapping
-from contextlib import AbstractAsyncContextManager, suppress
+from contextlib import AbstractAsyncContextManager
 from typing import Any
 
+from geo_diloco.common.retry import at_most
 from geo_diloco.common.wording import brief_text_of
 from geo_diloco.errors import RefusedError, RunDirError
 from geo_diloco.manifest import BootId, FragmentId, PeerId
@@ -390,15 +391,13 @@ class Node(ABC):
         self.driver.feed(DrainAsked())
         self.is_waiting_for_merge = True
         has_noted = False
-        with suppress(TimeoutError):
-            async with asyncio.timeout(MERGE_S):
-                while not (is_over() or is_notice_short() or self.ctx.store.why_full()):
-                    with suppress(TimeoutError):
-                        async with asyncio.timeout(LEAVE_S / 3):
-                            await self.driver.wait_until(is_over)
-                    if not is_over() and not has_noted:
-                        has_noted = True
-                        self.ctx.log.note("leave", "finishing the running merge first; Ctrl-C stops waiting for it")
+        async with at_most(MERGE_S):
+            while not (is_over() or is_notice_short() or self.ctx.store.why_full()):
+                async with at_most(LEAVE_S / 3):
+                    await self.driver.wait_until(is_over)
+                if not is_over() and not has_noted:
+                    has_noted = True
+                    self.ctx.log.note("leave", "finishing the running merge first; Ctrl-C stops waiting for it")
         self.is_waiting_for_merge = False
         self._is_merge_abandoned = self.core.is_committing
 

@@ -16,6 +16,7 @@ from typing import Any
 
 from geo_diloco.common.observability import printable
 from geo_diloco.common.peer_names import machine_of_invite, on_machine
+from geo_diloco.common.retry import at_most
 from geo_diloco.common.wording import brief_text_of, text_of
 from geo_diloco.devices.heap import release_free_memory
 from geo_diloco.errors import BlobError, DirectoryError, RunDirError
@@ -149,9 +150,8 @@ class ListeningLauncher:
         )
         try:
             directory.learn((await self._book.read()).maddrs)
-            with suppress(TimeoutError):
-                async with asyncio.timeout(None if ctx.loaded is None and not config.relay else HEAD_START_S):
-                    await directory.wait_readable()
+            async with at_most(None if ctx.loaded is None and not config.relay else HEAD_START_S):
+                await directory.wait_readable()
         except BaseException:
             await directory.close()
             raise
@@ -354,9 +354,8 @@ class ListeningNode(Node):
             return has_syncer or self._why_finished() is not None or self.failure is not None
 
         if self.ctx.loaded is not None and peers != [self.ctx.identity.peer_id]:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(FIND_S):
-                    await self.driver.wait_until(is_open)
+            async with at_most(FIND_S):
+                await self.driver.wait_until(is_open)
             return
 
         while not is_open():

@@ -9,13 +9,13 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import Sequence
-from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
 from torch import Tensor
 
+from geo_diloco.common.retry import at_most
 from geo_diloco.common.wording import text_of
 from geo_diloco.config import PeerConfig
 from geo_diloco.errors import DigestMismatch, RunDirError, TapeError
@@ -296,9 +296,8 @@ class OutboundNode(Node):
         if self.failure is None:
             self.driver.feed(StopRequested("leaving"))
             await asyncio.gather(self._wait_saved(), self._wait_ready_to_leave("some contributions were not uploaded"))
-            with suppress(TimeoutError):
-                async with asyncio.timeout(LEAVE_S):
-                    await self.driver.wait_until(lambda: self.links.is_settled)
+            async with at_most(LEAVE_S):
+                await self.driver.wait_until(lambda: self.links.is_settled)
 
     async def _stop_tasks(self) -> None:
         await super()._stop_tasks()

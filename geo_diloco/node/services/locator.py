@@ -5,11 +5,11 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
 from functools import partial
 from typing import Any
 from urllib.parse import urlsplit
 
+from geo_diloco.common.retry import at_most
 from geo_diloco.errors import DirectoryError, RunDirError
 from geo_diloco.manifest import WIRE_VERSION, PeerId, Term
 from geo_diloco.node.context import NodeContext
@@ -199,9 +199,8 @@ class PeerLocator:
 
     async def publish(self) -> None:
         """Keep this peer's record in the directory. The DHT and HTTP are independent, so one can't delay the other."""
-        with suppress(TimeoutError):  # check for a duplicate before overwriting its record
-            async with asyncio.timeout(LOOKUP_TIMEOUT_S):
-                await self._first_lookup_done.wait()
+        async with at_most(LOOKUP_TIMEOUT_S):  # check for a duplicate before overwriting its record
+            await self._first_lookup_done.wait()
         directory = self._directory
         http = directory if isinstance(directory, HttpDirectory) else directory.http
 
@@ -223,9 +222,8 @@ class PeerLocator:
             except DirectoryError as exc:
                 self._ctx.log.note("directory", f"can't publish: {exc}", level="warning", cause=exc)
                 pause_s = PUBLISH_EVERY_S / 10
-            with suppress(TimeoutError):
-                async with asyncio.timeout(pause_s):
-                    await self._driver.wait_until(lambda published=record.roles[0]: self._role() != published)  # type: ignore[misc]
+            async with at_most(pause_s):
+                await self._driver.wait_until(lambda published=record.roles[0]: self._role() != published)  # type: ignore[misc]
 
     def _record(self) -> PeerRecord:
         ctx, role, rank = self._ctx, self._role(), self._core.election.best.rank

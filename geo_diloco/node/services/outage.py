@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from contextlib import suppress
 
 from geo_diloco.common.observability import Level
+from geo_diloco.common.retry import at_most
 from geo_diloco.node.context import NodeContext
 from geo_diloco.node.startup.consent import is_member
 from geo_diloco.runtime.net.relay_choice import KnownRelays
@@ -94,8 +94,7 @@ class OutageReporter:
 
 
 async def _wait_until(condition: Callable[[], bool], limit_s: float) -> bool:
-    with suppress(TimeoutError):
-        async with asyncio.timeout(limit_s):
-            while not condition():  # noqa: ASYNC110
-                await asyncio.sleep(LOOK_S)
+    async with at_most(limit_s):
+        while not condition():  # noqa: ASYNC110
+            await asyncio.sleep(LOOK_S)
     return condition()

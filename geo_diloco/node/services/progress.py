@@ -5,13 +5,12 @@ These lines are for people. Programs should read the status instead.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable
-from contextlib import suppress
 from pathlib import Path
 
 from geo_diloco import system
 from geo_diloco.common.observability import EventLog
+from geo_diloco.common.retry import at_most
 from geo_diloco.common.wording import brief_text_of, text_of
 from geo_diloco.config.quantities import tokens_text
 from geo_diloco.manifest import RunRules
@@ -91,9 +90,8 @@ class ProgressLogger:
         self._observe_outages()
         while ledger.finished is None:
             self.poll()
-            with suppress(TimeoutError):
-                async with asyncio.timeout(POLL_S):
-                    await self._driver.wait_until(lambda: self._driver.core.ledger.finished is not None)
+            async with at_most(POLL_S):
+                await self._driver.wait_until(lambda: self._driver.core.ledger.finished is not None)
             ledger = self._driver.core.ledger
             self._observe_outages()
         core = self._driver.core

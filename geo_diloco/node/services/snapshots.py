@@ -11,9 +11,10 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Awaitable, Callable
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 
 from geo_diloco.common.observability import EventLog
+from geo_diloco.common.retry import at_most
 from geo_diloco.devices.heap import release_free_memory
 from geo_diloco.errors import BlobError
 from geo_diloco.protocol.chain.ledger import Ledger
@@ -108,9 +109,8 @@ class SnapshotKeeper:
             if self._refreshed is None:
                 self._refreshed = asyncio.Event()
                 self._driver.start(self._refresh(self._refreshed), name="snapshot")
-            with suppress(TimeoutError):
-                async with asyncio.timeout(ASKED_S):
-                    await self._refreshed.wait()
+            async with at_most(ASKED_S):
+                await self._refreshed.wait()
         ledger = self._driver.core.ledger
         term = (ledger.before_finish or ledger).term
         stored = self._snapshots.hand_out(lambda snapshot: snapshot.term == term and self._is_durable(snapshot))

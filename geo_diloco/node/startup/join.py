@@ -19,7 +19,7 @@ from urllib.parse import urlsplit
 
 from geo_diloco.common.observability import EventLog
 from geo_diloco.common.proxies import Proxy, ProxyError, proxy_for
-from geo_diloco.common.retry import Backoff, cancel_all
+from geo_diloco.common.retry import Backoff, at_most, cancel_all
 from geo_diloco.config import PeerConfig, is_loopback, manifest_from_bytes
 from geo_diloco.errors import (
     BlobError,
@@ -336,9 +336,8 @@ async def _by_contacts(join: JoinContext, is_unlisted: asyncio.Event) -> tuple[b
     """Return the manifest and URL of the first contact with a valid proof, and learn its DHT addresses."""
     directory, backoff = join.directory, Backoff()
     quiet_until = time.monotonic() + HEAD_START_S
-    with suppress(TimeoutError):
-        async with asyncio.timeout(HEAD_START_S):
-            await directory.wait_first_attempt()
+    async with at_most(HEAD_START_S):
+        await directory.wait_first_attempt()
     while True:
         if directory.can_find:
             with suppress(TimeoutError):

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
 
-from geo_diloco.common.retry import cancel_all
+from geo_diloco.common.retry import at_most, cancel_all
 from geo_diloco.errors import RemoteProtocolError, TransferError
 from geo_diloco.manifest import RunId
 from geo_diloco.runtime.bootstrap.client import fetch_verified, merge_records, publish_record
@@ -86,10 +86,9 @@ class HttpDirectory:
     async def close(self) -> None:
         """Withdraw the published record, if that is quick."""
         async with self.session:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(WITHDRAW_S):
-                    if self._withdraw is not None:
-                        await self._withdraw()
+            async with at_most(WITHDRAW_S):
+                if self._withdraw is not None:
+                    await self._withdraw()
 
     async def wait_readable(self) -> None:
         """Return at once, because there is nothing to join."""

@@ -10,6 +10,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, cast
 
+from geo_diloco.common.retry import at_most
 from geo_diloco.errors import DirectoryError
 from geo_diloco.manifest import RunId
 from geo_diloco.runtime.bootstrap.fallback import FallbackDirectory
@@ -93,9 +94,8 @@ class BootstrapNode(FallbackDirectory):
         if run not in self._lookups and len(self._lookups) < LOOKUPS_MAX:
             self._lookups[run] = _SharedLookup(asyncio.create_task(self._look_up(run)))
         if lookup := self._lookups.get(run):
-            with suppress(TimeoutError):
-                async with asyncio.timeout(LOOKUP_WAIT_S):
-                    await lookup.done.wait()
+            async with at_most(LOOKUP_WAIT_S):
+                await lookup.done.wait()
         newest = {each.peer: each for each in self.overlay.records.get(hashed_key(run))}
         for each in lookup.records if lookup else ():  # those that a full store rejected
             newest.setdefault(each.peer, each)

@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
-from geo_diloco.common.retry import Backoff
+from geo_diloco.common.retry import Backoff, at_most, cancel_all
 from geo_diloco.errors import DirectoryError, LocalProtocolError, RemoteProtocolError
 from geo_diloco.manifest import PeerId, RunId
 from geo_diloco.runtime.discovery import records
@@ -202,9 +202,8 @@ class DirectoryRules:
         try:
             while (self._bootstraps or self._others) and not await self._try_to_join():
                 self._has_tried.set()
-                with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(backoff.next_s()):
-                        await self._has_new_peers.wait()
+                async with at_most(backoff.next_s()):
+                    await self._has_new_peers.wait()
         finally:
             self._has_tried.set()
             self._is_readable.set()
@@ -260,8 +259,7 @@ class DirectoryRules:
             return
         self._closed = True
         if self._joining is not None:
-            self._joining.cancel()
-            await asyncio.gather(self._joining, return_exceptions=True)
+            await cancel_all([self._joining])
         try:
             if self._overlay.is_alive:
                 with contextlib.suppress(TimeoutError, DirectoryError):
@@ -356,9 +354,7 @@ class DirectoryRules:
                 if any(isinstance(task.result(), Greeting) for task in done):
                     limit = OTHERS_WAIT_S
         finally:
-            for task in tasks.values():
-                task.cancel()
-            await asyncio.gather(*tasks.values(), return_exceptions=True)
+            await cancel_all(tasks.values())
         return {maddr: None if task.cancelled() else task.result() for maddr, task in tasks.items()}
 
     def _update_silence(self, results: Mapping[str, Greeting | DirectoryError | None]) -> None:

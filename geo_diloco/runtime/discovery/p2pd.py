@@ -24,6 +24,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import IO
 
+from geo_diloco.common.retry import at_most
 from geo_diloco.errors import DirectoryError, RunDirError
 from geo_diloco.runtime.discovery.records import tcp_of_maddr
 
@@ -251,9 +252,8 @@ class Daemon:
             await asyncio.wait((self._reader,))
 
     async def _wait_for_watchdog(self) -> None:
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(CLOSE_S):
-                await self._process.wait()
+        async with at_most(CLOSE_S):
+            await self._process.wait()
 
     async def _read(self, ready: asyncio.Future[None]) -> None:
         """Drain p2pd's output, so that it never blocks, and keep the last lines."""

@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable, Collection
 
 from geo_diloco.common.proxies import ConnectError, open_transport
+from geo_diloco.common.retry import cancel_all
 from geo_diloco.runtime.net.relay import RelayChannel, RelayRefusedError, translate_relay_errors
 from geo_diloco.runtime.net.sockets import socket_factory
 from geo_diloco.runtime.net.tls import TlsTransport
@@ -48,9 +49,7 @@ async def any_relay_answers(endpoints: Collection[str]) -> bool:
                 return True
         return False
     finally:
-        for probe in probes:
-            probe.cancel()
-        await asyncio.gather(*probes, return_exceptions=True)
+        await cancel_all(probes)
 
 
 def silence_text(endpoints: Collection[str]) -> str:
@@ -81,9 +80,7 @@ class RelayWatch:
 
     async def close(self) -> None:
         """Stop watching, and leave the connections open."""
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_all(self._tasks)
 
     async def _watch(self, endpoint: str) -> None:
         checked_at = time.monotonic()

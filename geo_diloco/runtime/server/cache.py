@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator
 from contextlib import suppress
 
 from geo_diloco.common.relay_address import RelayAddress
+from geo_diloco.common.retry import cancel_all
 from geo_diloco.errors import BlobError, TransferError
 from geo_diloco.protocol.messages import BlobRef
 from geo_diloco.runtime.net.client import (
@@ -67,9 +68,7 @@ class CacheSupplier:
             upload.add_done_callback(self._uploads.discard)
 
     async def close(self) -> None:
-        for upload in self._uploads:
-            upload.cancel()
-        await asyncio.gather(*self._uploads, return_exceptions=True)
+        await cancel_all(self._uploads)
         await self._session.close()
 
     async def _upload(self, relay: RelayAddress, wanted: Wanted, key: CacheKey, ref: BlobRef, store: BlobStore) -> None:

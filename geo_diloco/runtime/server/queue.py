@@ -10,12 +10,13 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterable
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from aiohttp import web
 
+from geo_diloco.common.retry import at_most
 from geo_diloco.protocol.messages import BlobRef
 from geo_diloco.runtime.net.budgets import Requester
 from geo_diloco.runtime.net.connector import STREAMS_ALLOWED_MAX
@@ -201,9 +202,8 @@ class TransferQueue:
         has_blob_bytes = request.method == "PUT" and "pieces" in request.match_info  # which would pile up in memory
         if has_blob_bytes or self._busy_fraction(transfer.key.requester.network) > HOLDING_FRACTION:
             return self._retry_after_s()
-        with suppress(TimeoutError):
-            async with asyncio.timeout(HOLD_S):
-                await transfer.admitted.wait()
+        async with at_most(HOLD_S):
+            await transfer.admitted.wait()
         return 0 if transfer.admitted.is_set() else 1
 
     def _retry_after_s(self) -> int:

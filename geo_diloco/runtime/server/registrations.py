@@ -9,6 +9,7 @@ from typing import Any
 
 from geo_diloco.common.proxies import ConnectError
 from geo_diloco.common.relay_address import RELAYS_MAX, RelayAddress
+from geo_diloco.common.retry import cancel_all
 from geo_diloco.errors import ConfigError, RunDirError
 from geo_diloco.runtime.net.relay_watch import RelayWatch
 from geo_diloco.runtime.server.relayed import Registration
@@ -94,9 +95,7 @@ class Registrations:
 
     async def stop(self) -> None:
         """Leave the relays. Connections that are open stay open."""
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_all(self._tasks)
         await asyncio.gather(*(each.stop() for each in self._all.values()))
         await self._watch.close()
 

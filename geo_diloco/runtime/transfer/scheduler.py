@@ -17,7 +17,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
-from geo_diloco.common.retry import Backoff
+from geo_diloco.common.retry import Backoff, cancel_all
 from geo_diloco.errors import RemoteProtocolError, TransferError
 from geo_diloco.runtime.net.client import BUSY_S, BusyError, StallError, TransferRefused
 from geo_diloco.runtime.net.connector import STREAMS_ALLOWED_MAX
@@ -283,9 +283,7 @@ class TransferScheduler:
         try:
             await asyncio.gather(*tasks)
         finally:
-            for task in tasks:
-                task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
+            await cancel_all(tasks)
         if self.is_done:
             return {}
         for state in self._channels:

@@ -15,6 +15,7 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from functools import partial
 
+from geo_diloco.common.retry import at_most
 from geo_diloco.errors import RemoteProtocolError, TransferError
 from geo_diloco.manifest import FragmentId, PeerId
 from geo_diloco.protocol.messages import BlobRef, Collector
@@ -75,9 +76,8 @@ class _DownloadTurns:
             ended = self._newest_ended = asyncio.Event()
             try:
                 if earlier is not None and self._is_slow and not self._is_urgent:
-                    with suppress(TimeoutError):
-                        async with asyncio.timeout(HEAD_START_WINDOWS * window_s(round_trip_s)):
-                            await earlier.wait()
+                    async with at_most(HEAD_START_WINDOWS * window_s(round_trip_s)):
+                        await earlier.wait()
                 began_at = time.monotonic()
                 yield
                 self._is_slow = time.monotonic() - began_at >= window_s(round_trip_s)

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from geo_diloco import system
+from geo_diloco.common.retry import at_most
 from geo_diloco.config import checked_contacts
 from geo_diloco.errors import DirectoryError, InviteError, RefusedError, RunDirError
 from geo_diloco.manifest import RunId
@@ -151,10 +152,9 @@ async def _fetch(target: StatusTarget) -> dict[str, Any]:
     invite, known, folders, urls = target.invite, target.known, target.folders, target.urls()
     async with signed_session(target.principal(), urls) as session:
         finder, standbys = PeerFinder(session, invite, urls, timeout_s=LIMIT_S), list[dict[str, Any]]()
-        with suppress(TimeoutError):
-            async with asyncio.timeout(LIKELY_S):
-                if syncer := await finder.first(partial(_if_syncer, standbys)):
-                    return syncer
+        async with at_most(LIKELY_S):
+            if syncer := await finder.first(partial(_if_syncer, standbys)):
+                return syncer
         if standbys:
             return await _keep_searching(finder, known, standbys)
         local = folders or local_folders(invite.run)
@@ -201,10 +201,9 @@ def _explain(failure: str, finder: PeerFinder, folders: Sequence[RunDir]) -> str
 
 async def _from_bootstrap_urls(finder: PeerFinder) -> dict[str, Any] | None:
     """Ask the peer with the highest term that the bootstraps list over HTTP."""
-    with suppress(TimeoutError):
-        async with asyncio.timeout(WITH_STANDBY_S):
-            if urls := await listed_over_http(finder.invite.run, finder.invite.all_bootstraps):
-                return await finder.ask(urls[0], partial(_if_syncer, []))
+    async with at_most(WITH_STANDBY_S):
+        if urls := await listed_over_http(finder.invite.run, finder.invite.all_bootstraps):
+            return await finder.ask(urls[0], partial(_if_syncer, []))
     return None
 
 

@@ -10,7 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Self
 
-from geo_diloco.common.retry import cancel_all
+from geo_diloco.common.retry import at_most, cancel_all
 from geo_diloco.errors import GeoDilocoError
 from geo_diloco.monitoring.health import Observation
 from geo_diloco.monitoring.problems import StoppedRole
@@ -109,9 +109,8 @@ class StatusWatcher:
         """Wait for a new status, or until one is overdue. Return at most once in each interval."""
         if self._task.done():
             self._task.result()
-        with suppress(TimeoutError):
-            async with asyncio.timeout(1.5 * self._interval_s):
-                await self._updated.wait()
+        async with at_most(1.5 * self._interval_s):
+            await self._updated.wait()
         if not self._is_finished:
             await asyncio.sleep(self._next_at - time.monotonic())
         self._next_at = time.monotonic() + self._interval_s

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, cast
 
+from geo_diloco.common.retry import cancel_all
 from geo_diloco.runtime.bootstrap.relay.server import FIRST_MESSAGE_S, RelayServer
 from geo_diloco.runtime.net.limits import ConnectionLimiter, Handlers, address_of, network_of
 from geo_diloco.runtime.net.relay import RelayChannel
@@ -35,9 +36,7 @@ class RelayAcceptor:
     async def close(self) -> None:
         for connection in self._pending:  # first, because a task that has not started closes nothing
             connection.transport.abort()
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_all(self._tasks)
         if self._relay is not None:
             self._relay.close()
 
