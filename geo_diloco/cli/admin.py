@@ -11,7 +11,6 @@ from geo_diloco.cli import options
 from geo_diloco.cli.monitor.notices import keep_talking
 from geo_diloco.cli.options import answer, say
 from geo_diloco.cli.runs import OWNER, SERVERS, RunArgument, locate
-from geo_diloco.errors import ConfigError
 from geo_diloco.protocol.amendments import CODECS, SECTIONS
 
 OwnerKey = Annotated[Path | None, typer.Option(help="The founder's key.pem. [default: the one in RUN_DIR]")]
@@ -71,13 +70,10 @@ def finish(
 
     `extend` can reopen it, and then goes on from before the cooldown.
     """
-    from geo_diloco.config.quantities import num_tokens
+    from geo_diloco.config.quantities import num_tokens, parse_flag
     from geo_diloco.tools.admin.finish import finish as order
 
-    try:
-        tokens = 0 if cooldown is None else num_tokens(cooldown)
-    except ValueError as error:
-        raise ConfigError(f"--cooldown: {error}") from error
+    tokens = 0 if cooldown is None else parse_flag("--cooldown", cooldown, num_tokens)
     with keep_talking("finishing the run") as stop_talking:
 
         def confirm(warning: str) -> bool:

@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
+
+from geo_diloco.errors import ConfigError
 
 _RATE = re.compile(r"\s*([0-9]{1,12}(?:\.[0-9]{1,6})?)\s*([kKmMgG]?)([bB]it(?:/s)?|bps|B/s)\s*")
 _AMOUNT = re.compile(r"\s*([0-9]{1,12}(?:\.[0-9]{1,6})?)\s*([kKmMgGtT]?)B\s*/\s*day\s*")
@@ -72,3 +75,11 @@ def num_seconds(text: str) -> float:
     if match is None:
         raise ValueError(f"{text[:40]!r} is not a duration such as 30s")
     return float(match[1]) * _SECONDS[match[2]]
+
+
+def parse_flag(flag: str, text: str, parse: Callable[[str], int]) -> int:
+    """Parse a flag's value with one of this module's functions. Raises ConfigError, which names the flag."""
+    try:
+        return parse(text)
+    except ValueError as error:
+        raise ConfigError(f"{flag}: {error}") from error

@@ -67,11 +67,6 @@ def outer_gradient(delta: Tensor, *, form: LateForm, drift: Tensor | None) -> Te
 
 def l2_norm(vector: Tensor) -> float:
     """Return the L2 norm, accumulated in float64. NaN and infinity propagate."""
-    return math.sqrt(sum_of_squares(vector))
-
-
-def sum_of_squares(vector: Tensor) -> float:
-    """Sum the vector's squares in float64."""
     total = 0.0
     values = vector.detach().numpy()
     work = np.empty(min(_NORM_ELEMENTS, len(values)))
@@ -80,7 +75,7 @@ def sum_of_squares(vector: Tensor) -> float:
         wide = work[: len(part)]
         np.copyto(wide, part)
         total += float(np.dot(wide, wide))
-    return total
+    return math.sqrt(total)
 
 
 def quick_norm(vector: Tensor) -> float:

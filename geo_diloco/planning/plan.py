@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 from geo_diloco import config
 from geo_diloco.common.model_names import refuse_gguf
 from geo_diloco.config.manifests import template_text
-from geo_diloco.config.quantities import bytes_per_s, num_tokens
+from geo_diloco.config.quantities import bytes_per_s, num_tokens, parse_flag
 from geo_diloco.config.validation import shown
 from geo_diloco.errors import ConfigError
 from geo_diloco.manifest import LoraSpec, RunManifest, StopSpec
@@ -121,10 +121,7 @@ def plan_run(
 def mbit_of(request: RunRequest, name: str) -> float | None:
     """Return the option `uplink` or `syncer_link` in Mbit/s. Raises ConfigError."""
     rate = getattr(request, name)
-    try:
-        return None if rate is None else 8 * bytes_per_s(rate) / 1e6
-    except ValueError as error:
-        raise ConfigError(f"{option_flag(name)}: {error}") from error
+    return None if rate is None else 8 * parse_flag(option_flag(name), rate, bytes_per_s) / 1e6
 
 
 def _tokens_of(request: RunRequest) -> int | None:
@@ -132,10 +129,7 @@ def _tokens_of(request: RunRequest) -> int | None:
         return None
     if request.epochs is not None:
         raise ConfigError("--tokens and --epochs each set the length of the run; give one of them")
-    try:
-        return num_tokens(request.tokens)
-    except ValueError as error:
-        raise ConfigError(f"--tokens: {error}") from error
+    return parse_flag("--tokens", request.tokens, num_tokens)
 
 
 def _check_script(request: RunRequest) -> None:

@@ -22,9 +22,9 @@ from typing import Any
 from geo_diloco.bench.cases.overhead import window_alone
 from geo_diloco.bench.harness.runs import long_demo, start_founder
 from geo_diloco.common.observability import EventLog
-from geo_diloco.config.quantities import bytes_per_s
+from geo_diloco.config.quantities import bytes_per_s, parse_flag
 from geo_diloco.demo.processes import PROGRAM, Children, child_environment
-from geo_diloco.errors import ConfigError, TransferError
+from geo_diloco.errors import TransferError
 from geo_diloco.runtime.net.client import fetch_snapshot, poll_status
 from geo_diloco.runtime.storage.store import BlobStore
 from geo_diloco.runtime.transfer.context import make_transfer_context
@@ -43,10 +43,7 @@ def measure_donor(*, num_pairs: int, seconds: float, rate: str, say: Callable[[s
     fraction of training speed lost.
     """
 
-    try:
-        bytes_per_s(rate)
-    except ValueError as exc:
-        raise ConfigError(f"--rate: {exc}") from exc
+    parse_flag("--rate", rate, bytes_per_s)
     with tempfile.TemporaryDirectory(prefix="geo-diloco-bench-") as folder, Children(Path(folder)) as children:
         url = _founder(children, Path(folder))
         rows = []

@@ -20,7 +20,7 @@ from typing import Any
 from geo_diloco.bench.harness.relay import Flows, Relay, shaped_flows
 from geo_diloco.bench.harness.usage import check_memory
 from geo_diloco.common.description import Description
-from geo_diloco.config.quantities import bytes_per_s
+from geo_diloco.config.quantities import bytes_per_s, parse_flag
 from geo_diloco.errors import ConfigError, RemoteProtocolError, TransferError
 from geo_diloco.manifest import Digest, PeerId, RunId, RunManifest
 from geo_diloco.protocol.messages import BlobRef, Envelope
@@ -56,10 +56,7 @@ class TransferCase:
     @classmethod
     def parse(cls, text: str, *, cap: str | None = None) -> TransferCase:
         """Parse `RATE,RTT`, such as `100mbit,100ms`. Raise ConfigError if it is invalid."""
-        try:
-            cap_bytes_per_s = 0 if cap is None else bytes_per_s(cap)
-        except ValueError as exc:
-            raise ConfigError(f"--cap: {exc}") from exc
+        cap_bytes_per_s = 0 if cap is None else parse_flag("--cap", cap, bytes_per_s)
         rate, comma, round_trip = text.partition(",")
         try:
             if not comma or not round_trip.strip().endswith("ms"):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass, replace
 
-from geo_diloco.config.quantities import bytes_per_s
+from geo_diloco.config.quantities import bytes_per_s, parse_flag
 from geo_diloco.errors import ConfigError
 from geo_diloco.manifest import CodecSpec, DataSpec, ElectionSpec, EvalSpec, ModelSpec, RunManifest, StopSpec, SyncSpec
 from geo_diloco.runtime.transfer.context import CONTROLS
@@ -124,10 +124,7 @@ def parse_parameters(text: str) -> int:
 
 def parse_link(rate: str, round_trip: str) -> tuple[float, float]:
     """Parse a rate and round trip, such as `50mbit` and `80ms`, into bytes per second and seconds."""
-    try:
-        per_s = bytes_per_s(rate)
-    except ValueError as exc:
-        raise ConfigError(f"--rate: {exc}") from exc
+    per_s = parse_flag("--rate", rate, bytes_per_s)
     try:
         wait_ms = float(round_trip.removesuffix("ms")) if round_trip.endswith("ms") else -1.0
     except ValueError:

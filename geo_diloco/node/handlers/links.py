@@ -14,6 +14,7 @@ from dataclasses import replace
 
 from geo_diloco.common.observability import EventLog
 from geo_diloco.common.peer_names import machine_in, machine_of_invite, on_machine
+from geo_diloco.common.tables import put_newest
 from geo_diloco.common.wording import brief_text_of
 from geo_diloco.errors import LocalProtocolError, RefusedError, RemoteProtocolError, TransferError
 from geo_diloco.manifest import BootId, PeerId, RunId
@@ -384,10 +385,7 @@ class Links:
         if isinstance(effect.message, LearnerLoss) and not (link.release and link.release.knows_limits):
             return
         if isinstance(effect.message, Need):
-            self._asked_at.pop(effect.to, None)
-            self._asked_at[effect.to] = self._driver.now()
-            if len(self._asked_at) > ASKED_MAX:
-                del self._asked_at[next(iter(self._asked_at))]
+            put_newest(self._asked_at, effect.to, self._driver.now(), ASKED_MAX)
         link.send_sealed(seal)
 
     def _close(self, effect: CloseConnection) -> None:

@@ -8,6 +8,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from geo_diloco.common.peer_names import PeerNames, machine_in, on_machine
+from geo_diloco.common.tables import put_newest
 from geo_diloco.manifest import PeerId
 from geo_diloco.protocol.messages import NamedPeer
 from geo_diloco.runtime.storage.disk import atomic_write
@@ -44,9 +45,7 @@ class NameBook:
             has_changed |= table.get(named.peer) != named
             self._servers.pop(named.peer, None)
             self._others.pop(named.peer, None)
-            table[named.peer] = named
-            if len(table) > (SERVERS_MAX if named.is_server else OTHERS_MAX):
-                del table[next(iter(table))]
+            put_newest(table, named.peer, named, SERVERS_MAX if named.is_server else OTHERS_MAX)
         if has_changed:
             self._num_changes += 1
             self._save()

@@ -25,7 +25,7 @@ from geo_diloco.errors import (
 )
 from geo_diloco.manifest import FragmentId, Seq, Version
 from geo_diloco.node.context import NodeContext
-from geo_diloco.protocol.effects import ApplyUpdate
+from geo_diloco.protocol.chain.fold import apply_effect_for
 from geo_diloco.protocol.events import FragmentReplaced
 from geo_diloco.protocol.messages import BlobRef, Commit, Snapshot
 from geo_diloco.runtime.driver import Driver
@@ -195,16 +195,3 @@ class ResyncHandler:
             head.momentum_digest,
         ):
             raise RemoteProtocolError(f"the snapshot's version {head.version} is not on the chain")
-
-
-def apply_effect_for(commit: Commit) -> ApplyUpdate:
-    """Return the effect that applies a commit's update."""
-    return ApplyUpdate(
-        fragment=commit.fragment,
-        version=commit.version,
-        update=commit.update,
-        state_digest=commit.state_digest,
-        momentum_digest=commit.momentum_digest,
-        eta=commit.eta,
-        mu=commit.mu,
-    )

@@ -20,10 +20,10 @@ from geo_diloco.common.retry import DISK_RETRY_S
 from geo_diloco.errors import BlobError, RunDirError, TransferError
 from geo_diloco.manifest import Digest, FragmentId, PeerId, Seq
 from geo_diloco.node.context import NodeContext
-from geo_diloco.node.handlers.resync import apply_effect_for
 from geo_diloco.node.resources.disk import failure_cause
 from geo_diloco.numerics.codecs.frame import frame_bytes_max
 from geo_diloco.numerics.fragments import BYTES_PER_ELEMENT
+from geo_diloco.protocol.chain.fold import apply_effect_for
 from geo_diloco.protocol.effects import (
     AcceptBlob,
     Announce,

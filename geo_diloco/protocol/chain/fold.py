@@ -234,16 +234,7 @@ class Fold:
         if commit.version not in pipeline.fetched:
             return []
         pipeline.applying = True
-        apply = ApplyUpdate(
-            fragment=commit.fragment,
-            version=commit.version,
-            update=commit.update,
-            state_digest=commit.state_digest,
-            momentum_digest=commit.momentum_digest,
-            eta=commit.eta,
-            mu=commit.mu,
-        )
-        return [apply]
+        return [apply_effect_for(commit)]
 
     def _replace(self, pipeline: _Pipeline) -> list[Effect]:
         if pipeline.replacing:
@@ -251,3 +242,16 @@ class Fold:
         pipeline.replacing = True
         newest = pipeline.commits[-1]
         return [FetchFragment(newest.fragment, newest.version)]
+
+
+def apply_effect_for(commit: Commit) -> ApplyUpdate:
+    """Return the effect that applies a commit's update."""
+    return ApplyUpdate(
+        fragment=commit.fragment,
+        version=commit.version,
+        update=commit.update,
+        state_digest=commit.state_digest,
+        momentum_digest=commit.momentum_digest,
+        eta=commit.eta,
+        mu=commit.mu,
+    )

@@ -85,10 +85,9 @@ class HttpDirectory:
 
     async def close(self) -> None:
         """Withdraw the published record, if that is quick."""
-        async with self.session:
-            async with at_most(WITHDRAW_S):
-                if self._withdraw is not None:
-                    await self._withdraw()
+        async with self.session, at_most(WITHDRAW_S):
+            if self._withdraw is not None:
+                await self._withdraw()
 
     async def wait_readable(self) -> None:
         """Return at once, because there is nothing to join."""

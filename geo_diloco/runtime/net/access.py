@@ -7,6 +7,7 @@ import functools
 import time
 from collections.abc import Callable
 
+from geo_diloco.common.tables import put_newest
 from geo_diloco.errors import RefusedError
 from geo_diloco.manifest import PeerId, RunId, RunManifest
 from geo_diloco.protocol.access import AccessRole, Rights
@@ -81,10 +82,7 @@ class AccessControl:
         """Return the rights of a peer that has proved its identity. Raises AccessDenied."""
         rights = self._rights(peer, credential)
         if rights.role == "standby":
-            self._standbys.pop(peer, None)
-            self._standbys[peer] = credential
-            if len(self._standbys) > STANDBYS_MAX:
-                del self._standbys[next(iter(self._standbys))]
+            put_newest(self._standbys, peer, credential, STANDBYS_MAX)
         if ROLES.index(rights.role) < ROLES.index(needed):
             raise AccessDenied(f"not-{needed}")
         return rights

@@ -18,7 +18,7 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from functools import cache, partial
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import aiohttp
 from aiohttp.client_proto import ResponseHandler
@@ -27,6 +27,7 @@ from aiohttp.connector import Connection
 from yarl import URL
 
 from geo_diloco.common.proxies import ConnectError, TunnelConnector
+from geo_diloco.common.tables import put_newest
 from geo_diloco.manifest import PeerId
 from geo_diloco.runtime.net.relay import is_dialable, request_circuit, translate_relay_errors
 from geo_diloco.runtime.net.relay_choice import RELAYS_HEADER, KnownRelays
@@ -53,7 +54,6 @@ STALLED_REMEDY = (
 
 ServerKey = tuple[str | None, int | None, str]
 """A server's host and port, and its route if they are a relay's."""
-_Key = TypeVar("_Key")
 
 Authorizer = Callable[[aiohttp.ClientRequest, str], None]
 """Adds headers to a request, given the verified server: a peer id, a reverse proxy's origin, or "" without TLS."""
@@ -140,7 +140,7 @@ class PeerConnector(TunnelConnector):
         await self._watch.close()
 
     def allow_streams(self, key: ConnectionKey, streams: int) -> None:
-        _remember(self._streams, _server_of(key), streams)
+        put_newest(self._streams, _server_of(key), streams, SERVERS_MAX)
         self._close_surplus(key)
 
     def streams_allowed(self, url: str) -> int:
@@ -226,7 +226,7 @@ class PeerConnector(TunnelConnector):
         if isinstance(opened, str):
             if opened != failed_local and (direct := await self._connect_locally(request, opened)) is not None:
                 return direct
-            _remember(self._relayed_until, route, time.monotonic() + DIRECT_RETRY_S)
+            put_newest(self._relayed_until, route, time.monotonic() + DIRECT_RETRY_S, SERVERS_MAX)
             opened = await self._open_circuit(endpoint, route, timeout)
         return await _secure(cast(ResponseHandler, opened), request, _pinning_context())
 
@@ -237,7 +237,7 @@ class PeerConnector(TunnelConnector):
                 async with asyncio.timeout(DIRECT_S):
                     handler = await self.open_handler(URL(f"http://{address}"), DIRECT_CONNECT)
                     await _secure(handler, request, _pinning_context())
-                _remember(self._local, request.route, address)
+                put_newest(self._local, request.route, address, SERVERS_MAX)
                 return handler
         self._local.pop(request.route, None)
         return None
@@ -273,13 +273,6 @@ def _server_of(key: ConnectionKey) -> ServerKey:
 
 def _endpoint_of(url: URL) -> str:
     return host_port(url.raw_host or "", url.port or 0)
-
-
-def _remember(table: dict[_Key, Any], server: _Key, value: object) -> None:
-    table.pop(server, None)
-    table[server] = value
-    if len(table) > SERVERS_MAX:
-        del table[next(iter(table))]
 
 
 async def _secure(handler: ResponseHandler, request: PeerRequest, context: ssl.SSLContext) -> ResponseHandler:

@@ -12,6 +12,7 @@ from collections.abc import Callable, Coroutine, Iterable, Sequence
 from typing import Any, Generic, NamedTuple, TypeVar
 
 from geo_diloco.common.relay_address import RELAYS_MAX
+from geo_diloco.common.tables import put_newest
 from geo_diloco.runtime.net.relay import RelayDownError, RelayRefusedError
 from geo_diloco.runtime.wire.urls import is_relayed, relay_endpoints, split_relayed
 
@@ -48,7 +49,7 @@ class KnownRelays:
         """Note the relays that a server has listed, after it has proved the key of its route."""
         endpoints = tuple(each for each in header.split(",")[:RELAYS_MAX] if is_relayed(f"{each}/{route}"))
         if endpoints != self._stated.get(route, ()):
-            _put(self._stated, route, endpoints)
+            put_newest(self._stated, route, endpoints, ROUTES_MAX)
 
     def addresses_of(self, address: str) -> list[str]:
         """Return a server's addresses at the relays that it has listed, or else the given one."""
@@ -104,7 +105,7 @@ class KnownRelays:
         finally:
             await race.close()
         took_s = time.monotonic() - began_at if endpoint in likely else 0.0
-        _put(self._choices, route, _Choice(endpoint, took_s, compared_at))
+        put_newest(self._choices, route, _Choice(endpoint, took_s, compared_at), ROUTES_MAX)
         return result
 
 
@@ -165,10 +166,3 @@ def _vagueness(failure: BaseException) -> int:
     if isinstance(failure, RelayRefusedError):
         return {"offline": 2, "left": 1}.get(failure.code, 0)
     return 0
-
-
-def _put(table: dict[str, T], route: str, value: T) -> None:
-    table.pop(route, None)
-    table[route] = value
-    if len(table) > ROUTES_MAX:
-        del table[next(iter(table))]

@@ -14,6 +14,7 @@ from typing import cast
 import aiohttp
 from yarl import URL
 
+from geo_diloco.common.tables import put_newest
 from geo_diloco.errors import TransferError
 from geo_diloco.manifest import PeerId
 from geo_diloco.runtime.net.access import DENIALS, AccessDenied
@@ -81,10 +82,7 @@ class RequestSigner:
         if response.status != 401 or not (match := CHALLENGE.fullmatch(response.headers.get("WWW-Authenticate", ""))):
             return False
         response.release()
-        self._tickets.pop(origin, None)
-        self._tickets[origin] = match[1], itertools.count()
-        if len(self._tickets) > TICKETS_MAX:
-            del self._tickets[next(iter(self._tickets))]
+        put_newest(self._tickets, origin, (match[1], itertools.count()), TICKETS_MAX)
         return True
 
     @asynccontextmanager

@@ -13,6 +13,7 @@ from contextlib import suppress
 
 from aiohttp import web
 
+from geo_diloco.common.tables import put_newest
 from geo_diloco.errors import RemoteProtocolError
 from geo_diloco.manifest import WIRE_VERSION
 from geo_diloco.runtime.net.access import AccessControl
@@ -55,9 +56,7 @@ class VersionGate:
         """Remember the release of a peer that has opened a control connection."""
         self._older.pop(peer, None)
         if release is not None and release.is_before(THIS_RELEASE.version):
-            self._older[peer] = release.version
-            if len(self._older) > OLDER_PEERS_KEPT:
-                del self._older[next(iter(self._older))]
+            put_newest(self._older, peer, release.version, OLDER_PEERS_KEPT)
 
     def older_peers(self, connected: Collection[str]) -> list[dict[str, object]]:
         """Return the rows of `RunStatus.older_peers`."""
@@ -104,9 +103,7 @@ class VersionGate:
             self._refused.pop(key, None)
         if reason := incompatibility(client, THIS_RELEASE, self.feature()):
             row: dict[str, object] = {"peer": peer, "version": client.version, "wire": client.wire, "reason": reason}
-            self._refused[peer or address] = time.monotonic(), row
-            if len(self._refused) > REFUSALS_KEPT:
-                del self._refused[next(iter(self._refused))]
+            put_newest(self._refused, peer or address, (time.monotonic(), row), REFUSALS_KEPT)
         return reason
 
     @web.middleware

@@ -15,6 +15,7 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
 
 from geo_diloco.common.retry import Backoff
+from geo_diloco.common.tables import put_newest
 
 STREAMS_MAX = 16
 STREAMS_FIRST = 8
@@ -192,10 +193,8 @@ class Routes:
         self._routes: dict[str, Route] = {}
 
     def to(self, url: str) -> Route:
-        route = self._routes.pop(url, None) or Route()
-        self._routes[url] = route
-        while len(self._routes) > ROUTES_MAX:
-            del self._routes[next(iter(self._routes))]
+        route = self._routes.get(url) or Route()
+        put_newest(self._routes, url, route, ROUTES_MAX)
         return route
 
     def succeeded(self, url: str, moved: int, elapsed_s: float, *, streams: int) -> None:

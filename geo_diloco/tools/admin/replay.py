@@ -18,8 +18,8 @@ from geo_diloco.errors import BlobError, DigestMismatch, FrameError, ModelError,
 from geo_diloco.manifest import Digest, FragmentId, RunManifest, Seq, Term, Version
 from geo_diloco.models.builder import initial_trainable, run_layout
 from geo_diloco.node.folder.rundir import RunDir, joined_snapshot, read_manifest
-from geo_diloco.node.handlers.resync import apply_effect_for
 from geo_diloco.numerics.fragments import Layout, fragment_digest, gather
+from geo_diloco.protocol.chain.fold import apply_effect_for
 from geo_diloco.protocol.effects import Effect, Merge, Seal
 from geo_diloco.protocol.events import Applied, FoundRun, FragmentReplaced, Merged, MergeFailed, Sealed, SnapshotLoaded
 from geo_diloco.protocol.messages import Commit, Found, Snapshot

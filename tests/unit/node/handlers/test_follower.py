@@ -18,11 +18,12 @@ from geo_diloco.errors import RemoteProtocolError, RunDirError, TransferError
 from geo_diloco.manifest import BranchId, CodecSpec, Digest, FragmentId, RunId, RunManifest, Seq, Term, Version
 from geo_diloco.node.handlers import follower as follower_module
 from geo_diloco.node.handlers.follower import FollowerHandler
-from geo_diloco.node.handlers.resync import ResyncHandler, apply_effect_for
+from geo_diloco.node.handlers.resync import ResyncHandler
 from geo_diloco.numerics.codecs import frame as codec
 from geo_diloco.numerics.fragments import Layout, TensorSpec, fragment_digest
 from geo_diloco.protocol.access import Rights
 from geo_diloco.protocol.ballots import Opened
+from geo_diloco.protocol.chain.fold import apply_effect_for
 from geo_diloco.protocol.effects import FetchEntries, KeepEntry, Prune
 from geo_diloco.protocol.events import EntryArrived, EntryStored, Event, FragmentReplaced, Tick, UpdateLost
 from geo_diloco.protocol.messages import BlobRef, Commit, FragmentHead, Snapshot
