@@ -14,6 +14,7 @@ import typer
 
 from geo_diloco.cli.options import option
 from geo_diloco.errors import ConfigError
+from geo_diloco.manifest import RunId
 from geo_diloco.runtime.discovery.availability import require_dht
 
 LEARNERS_MAX = 10_000
@@ -402,7 +403,6 @@ def crowd_learners(
 ) -> None:
     """Run a group of learners of `syncer`, as its child process."""
     from geo_diloco.bench.cases.crowd_learners import run_learners
-    from geo_diloco.manifest import RunId
 
     run_learners(url=url, run=RunId(run), num_learners=learners, step_s=step_s, dial_from=dial_from, folder=folder)
 

@@ -15,6 +15,7 @@ from geo_diloco.cli.monitor.notices import keep_talking
 from geo_diloco.cli.options import answer, check_number, say
 from geo_diloco.cli.runs import locate
 from geo_diloco.common.model_names import refuse_gguf
+from geo_diloco.common.observability import stderr_log
 from geo_diloco.common.scoring import tool_calls, without_reasoning
 from geo_diloco.errors import ConfigError, DataError
 from geo_diloco.planning.data_keys import with_line_breaks
@@ -56,7 +57,6 @@ def chat(
         check_number("--max-tokens", max_tokens, 1, 1 << 20)
         source = model_source(model)
         with keep_talking("loading the model"):
-            from geo_diloco.common.observability import stderr_log
             from geo_diloco.tools.answers.models import ChatOpener
 
             found = ChatOpener(device, scratch, stderr_log(None, level="info")).find(source, with_base=compare)

@@ -17,11 +17,11 @@ from geo_diloco.cli.options import flag_words, say
 from geo_diloco.cli.runs import SERVERS, locate
 from geo_diloco.common.observability import printable
 from geo_diloco.errors import ConfigError
+from geo_diloco.manifest import RunManifest
 from geo_diloco.planning.request import RunRequest
 from geo_diloco.system import command_line, quote, rename
 
 if TYPE_CHECKING:
-    from geo_diloco.manifest import RunManifest
     from geo_diloco.planning.plan import RunPlan
 
 

@@ -12,13 +12,14 @@ import typer
 from geo_diloco.cli.monitor.notices import keep_talking
 from geo_diloco.cli.options import say
 from geo_diloco.cli.wrapping import wrapped
+from geo_diloco.common.observability import printable
 from geo_diloco.errors import DataError, UserError
+from geo_diloco.manifest import RunManifest
 from geo_diloco.planning.data_keys import OPTION_OF_KEY
 from geo_diloco.planning.request import RunRequest, option_flag
 
 if TYPE_CHECKING:
     from geo_diloco.data.sources.advice import Alternative, DataAdvice, Doubt
-    from geo_diloco.manifest import RunManifest
     from geo_diloco.planning.plan import RunPlan
 
 OFFERS_MAX = 3
@@ -124,8 +125,6 @@ def _refusal(error: DataError, offers: list[_Offer], command_of: CommandOf) -> D
 
 def _raise_doubt(doubt: Doubt, request: RunRequest, command_of: CommandOf) -> RunRequest | None:
     """Warn, or on a terminal ask. Return the request that the user prefers, if any."""
-    from geo_diloco.common.observability import printable
-
     offers = _offers(request, doubt.alternatives)
     warning = f"warning: {printable(doubt.problem)}"
     if not (has_terminal() and offers):
@@ -148,8 +147,6 @@ def _distinct(doubts: Iterable[Doubt]) -> Iterable[Doubt]:
 
 
 def _offers_text(offers: Iterable[_Offer], command_of: CommandOf, *, is_repeated: bool) -> str:
-    from geo_diloco.common.observability import printable
-
     return "".join(
         f"\nTo {printable(purpose)}:\n  {printable(command_of(request, is_repeated))}" for purpose, request in offers
     )

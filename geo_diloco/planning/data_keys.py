@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from geo_diloco.errors import ConfigError
+from geo_diloco.manifest import LOG_TEMPLATE, RowSpec
 from geo_diloco.planning.request import (
     COLUMN_OPTIONS,
     ROW_OPTIONS,
@@ -95,8 +96,6 @@ def _formats(given: Mapping[str, Any]) -> dict[str, object]:
 
 
 def _with_log_defaults(rows: dict[str, Any]) -> dict[str, Any]:
-    from geo_diloco.manifest import LOG_TEMPLATE
-
     has_content = not rows.keys().isdisjoint(("prompt", "answer", "text", "messages_field"))
     templates = {} if has_content else {"prompt": LOG_TEMPLATE, "answer": LOG_TEMPLATE}
     return {"each": "*", **templates, **rows}
@@ -105,7 +104,6 @@ def _with_log_defaults(rows: dict[str, Any]) -> dict[str, Any]:
 def _check(rows: Mapping[str, Any]) -> None:
     from geo_diloco.config.manifests import row_conflicts
     from geo_diloco.config.validation import shown
-    from geo_diloco.manifest import RowSpec
 
     for name, allowed in row_conflicts(RowSpec(**rows), option_flag):
         raise ConfigError(f"{option_flag(name)} {shown(rows[name])}: allowed is {allowed}")

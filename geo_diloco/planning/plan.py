@@ -16,6 +16,7 @@ from geo_diloco.config.validation import shown
 from geo_diloco.errors import ConfigError
 from geo_diloco.manifest import LoraSpec, RunManifest, StopSpec
 from geo_diloco.planning.data_keys import data_keys
+from geo_diloco.planning.recipes.manifest_text import run_name, script_manifest_text, script_run_text
 from geo_diloco.planning.request import RunRequest, given_with, option_flag
 from geo_diloco.protocol.chain.plausibility import BATCH_FACTOR
 
@@ -200,7 +201,6 @@ def _script_plan(request: RunRequest, note: Callable[[str], None]) -> RunPlan:
     changes = {"model": model, "data": {"own": "script"}, "script": script}
     asked = config.changed_manifest(RunManifest(), changes, source="init")
 
-    from geo_diloco.planning.recipes.manifest_text import run_name, script_run_text
     from geo_diloco.planning.recipes.recipe import script_recipe
 
     manifest, parameters = script_recipe(asked, note)
@@ -209,7 +209,6 @@ def _script_plan(request: RunRequest, note: Callable[[str], None]) -> RunPlan:
 
 
 def _factory_plan(factory: str, learning_rate: float | None) -> RunPlan:
-    from geo_diloco.planning.recipes.manifest_text import script_manifest_text
     from geo_diloco.planning.recipes.recipe import factory_recipe
 
     manifest, parameters, measures = factory_recipe(factory, learning_rate)
@@ -247,7 +246,6 @@ def _recipe_plan(
 
 
 def _plan_of(recipe: Recipe) -> RunPlan:
-    from geo_diloco.planning.recipes.manifest_text import run_name
     from geo_diloco.planning.recipes.recipe import to_toml
 
     manifest = replace(recipe.adaptive_manifest(), name=run_name(recipe.manifest.model))

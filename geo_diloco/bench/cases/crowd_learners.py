@@ -26,6 +26,7 @@ import torch
 from geo_diloco.common.observability import EventLog
 from geo_diloco.common.retry import Backoff
 from geo_diloco.common.wording import text_of
+from geo_diloco.config import manifest_from_bytes
 from geo_diloco.errors import GeoDilocoError, RefusedError, RemoteProtocolError, TransferError
 from geo_diloco.manifest import BootId, Digest, FragmentId, PeerId, RunId, RunManifest
 from geo_diloco.node.handlers.follower import ENTRIES_PER_FETCH
@@ -311,8 +312,6 @@ async def _run(url: str, run: RunId, num_learners: int, step_s: float, dial_from
 
 async def _fetch_run(session: Session, url: str, run: RunId, folder: Path, step_s: float) -> Crowd:
     """Fetch and verify the run's manifest and snapshot, without downloading the weights."""
-    from geo_diloco.config import manifest_from_bytes
-
     manifest = manifest_from_bytes(await fetch_manifest(session, url, run))
     lines = await fetch_proof(session, url, entries_max=PROOF_ENTRIES_MAX)
     authority = read_proof(lines, run=run, founder=manifest.founder)

@@ -20,6 +20,7 @@ from geo_diloco.common.observability import size_text
 from geo_diloco.demo.files import DemoFiles
 from geo_diloco.protocol.messages import Entry
 from geo_diloco.runtime.wire.status import RunStatus
+from geo_diloco.tape import summarize_tokens
 from geo_diloco.tape.figures import ChainFigures, TokenFigures, chain_figures, token_figures
 
 _WORD_BYTES_MAX = 4 << 20
@@ -62,8 +63,6 @@ def summarize(files: DemoFiles, *, status: RunStatus | None, elapsed_s: float) -
 
     Raises RunDirError or TapeError if the files can't be read.
     """
-    from geo_diloco.tape import summarize_tokens
-
     learners = files.learner_dirs()
     entries = _chain(files.root)
     chain = chain_figures(entries)

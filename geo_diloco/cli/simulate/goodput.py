@@ -9,17 +9,15 @@ from __future__ import annotations
 import json
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
 from geo_diloco.cli.options import answer, check_number, say
 from geo_diloco.errors import ConfigError
 from geo_diloco.manifest.codecs import CODEC_NAMES_TEXT, CODECS, DEFAULT_CODEC
-from geo_diloco.sim.goodput.model import PLAN_SCALE
-
-if TYPE_CHECKING:
-    from geo_diloco.sim.goodput.model import FailureModel, System
+from geo_diloco.sim.goodput.model import DAY_S, FITTED, PLAN_SCALE, FailureModel, System
+from geo_diloco.sim.goodput.published import CHIPS, rows
 
 CHIPS_MAX = 10**9
 LEARNERS_MAX = 1024
@@ -188,7 +186,6 @@ def _fleet(file: Path | None, tape: Path | None, hold_out: float, failures: Fail
 def _paper(failures: FailureModel, plot: Path | None, *, as_json: bool) -> None:
     from geo_diloco.cli.simulate.goodput_report import paper_json, paper_text
     from geo_diloco.sim.goodput.paper import goodput_cells
-    from geo_diloco.sim.goodput.published import rows
 
     systems = [system for row, _ in rows() for system in row]
     fewest = min(system.learners for system in systems if system.kind == "decoupled")
@@ -268,9 +265,6 @@ def _table(systems: list[System], failures: FailureModel, plot: Path | None, *, 
 
 
 def _systems(chips: str | None, learners: str | None, failures: FailureModel) -> list[System]:
-    from geo_diloco.sim.goodput.model import System
-    from geo_diloco.sim.goodput.published import CHIPS
-
     numbers = list(CHIPS) if chips is None else _integers("--chips", chips, CHIPS_MAX)
     groups = _integers("--learners", "2,4,8,16" if learners is None else learners, LEARNERS_MAX)
     for m in groups:
@@ -290,7 +284,6 @@ def _systems(chips: str | None, learners: str | None, failures: FailureModel) ->
 def _check_cost(systems: list[System], failures: FailureModel) -> None:
     """Refuse a simulation that would take too long, as with very long return times or very many groups."""
     from geo_diloco.sim.goodput.lanes import cost_s
-    from geo_diloco.sim.goodput.model import DAY_S
 
     seconds = len(failures.seeds) * sum(
         cost_s(system.group(failures), failures.times, groups=system.learners, seconds=failures.days * DAY_S)
@@ -307,8 +300,6 @@ def _failure_model(
     *, seeds: tuple[int, int], times: dict[str, float | None], days: float, mtbi_days: float, slice_chips: int,
     step_spread: float, quorum: int, grace: bool,
 ) -> FailureModel:  # fmt: skip
-    from geo_diloco.sim.goodput.model import DAY_S, FITTED, FailureModel
-
     number, first = seeds
     check_number("--seeds", number, 1, SEEDS_MAX)
     check_number("--seed", first, 0, 2**32)

@@ -5,17 +5,14 @@ from __future__ import annotations
 import json
 from dataclasses import asdict
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from geo_diloco.cli.options import answer
 from geo_diloco.config import fault_plan_text
 from geo_diloco.config.faults import SLICES_MAX
 from geo_diloco.errors import ConfigError
 from geo_diloco.runtime.storage.disk import atomic_write
+from geo_diloco.sim.goodput.model import FailureModel, System
 from geo_diloco.sim.goodput.plans import draw_plan, goodput_by_plan
-
-if TYPE_CHECKING:
-    from geo_diloco.sim.goodput.model import FailureModel, System
 
 FAULTS_MAX = 10_000
 """Limit on a plan's faults, or about what fits into the largest file that `--faults` reads."""

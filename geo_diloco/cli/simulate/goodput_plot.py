@@ -6,14 +6,12 @@ import os
 from collections.abc import Mapping, Sequence
 from importlib.util import find_spec
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from geo_diloco.cli.simulate.goodput_report import short
 from geo_diloco.errors import ConfigError
-
-if TYPE_CHECKING:
-    from geo_diloco.sim.goodput.model import GoodputOutcome, System
-    from geo_diloco.sim.goodput.paper import ScavengeCell
+from geo_diloco.sim.goodput.model import GoodputOutcome, System
+from geo_diloco.sim.goodput.paper import ScavengeCell
 
 SUFFIXES = (".png", ".svg", ".pdf")
 SIZE_INCHES = (7.0, 4.5)

@@ -9,14 +9,13 @@ from typing import TYPE_CHECKING, Any
 from geo_diloco import __version__
 from geo_diloco.cli.tables import drawn
 from geo_diloco.sim.goodput.bandwidth import BandwidthCase, BandwidthNeeds, needs
-from geo_diloco.sim.goodput.paper import differences, mean_difference
-from geo_diloco.sim.goodput.published import SOURCE
+from geo_diloco.sim.goodput.model import RESHAPE_S, RETURN_S, FailureModel, GoodputOutcome
+from geo_diloco.sim.goodput.paper import Cell, ScavengeCell, differences, mean_difference
+from geo_diloco.sim.goodput.published import SOURCE, Bandwidth
+from geo_diloco.sim.goodput.scavenging import FITTED_SCAVENGING as SHIPPED
 
 if TYPE_CHECKING:
     from geo_diloco.sim.goodput.calibration import Fit
-    from geo_diloco.sim.goodput.model import FailureModel, GoodputOutcome
-    from geo_diloco.sim.goodput.paper import Cell, ScavengeCell
-    from geo_diloco.sim.goodput.published import Bandwidth
 
 
 def paper_text(cells: Sequence[Cell], failures: FailureModel) -> str:
@@ -111,9 +110,6 @@ def failure_model_json(failures: FailureModel) -> dict[str, Any]:
 
 
 def calibration_text(times: Fit, scavenging: Fit) -> str:
-    from geo_diloco.sim.goodput.model import RESHAPE_S, RETURN_S
-    from geo_diloco.sim.goodput.scavenging import FITTED_SCAVENGING as SHIPPED
-
     rows = [
         ["reshape time, down and up (s)", f"{times.first:g}", f"{RESHAPE_S:g}"],
         ["return time (s)", f"{times.second:g}", f"{RETURN_S:g}"],

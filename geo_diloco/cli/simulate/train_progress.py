@@ -11,9 +11,9 @@ from rich.markup import escape
 from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn, TimeRemainingColumn
 
 from geo_diloco.cli.options import answer, say
+from geo_diloco.errors import ConfigError
 
 if TYPE_CHECKING:
-    from geo_diloco.errors import ConfigError
     from geo_diloco.sim.train.arms import Arm
     from geo_diloco.sim.train.results import ArmResult
 

@@ -4,17 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from statistics import fmean
-from typing import TYPE_CHECKING
 
 from rich.table import Table
 from rich.text import Text
 
 from geo_diloco.cli.tables import as_text
 from geo_diloco.sim.train.differences import difference
-from geo_diloco.sim.train.results import mean_loss
-
-if TYPE_CHECKING:
-    from geo_diloco.sim.train.results import ArmResult
+from geo_diloco.sim.train.results import ArmResult, mean_loss
 
 SEEDS_SHOWN = 5
 """Most seeds that get a column each. Beyond that, only the mean, lowest and highest are shown."""
