@@ -22,7 +22,7 @@ from geo_diloco import system
 from geo_diloco.__main__ import main
 from geo_diloco.config import peer_config_from
 from geo_diloco.groups import learner, process
-from geo_diloco.groups.runs.serving import ServedRun
+from geo_diloco.serving.group_run import ServedRun
 from geo_diloco.learner.loop import builtin
 from geo_diloco.manifest import RunManifest
 from geo_diloco.runtime.bootstrap.relay import server

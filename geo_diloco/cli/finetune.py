@@ -29,8 +29,8 @@ from geo_diloco.planning.request import RunRequest
 from geo_diloco.system import command_line, quote
 
 if TYPE_CHECKING:
-    from geo_diloco.groups.runs.pending import PendingRun
-    from geo_diloco.groups.runs.serving import ServedRun, ServingChoices
+    from geo_diloco.serving.pending import PendingRun
+    from geo_diloco.serving.group_run import ServedRun, ServingChoices
     from geo_diloco.manifest import RunManifest
     from geo_diloco.models.gguf.converter import GgufConverter
 
@@ -71,7 +71,7 @@ def finetune(
     """
     from geo_diloco.config import peer_config_from
     from geo_diloco.groups.folder import GroupFolder
-    from geo_diloco.groups.runs.serving import ServingChoices
+    from geo_diloco.serving.group_run import ServingChoices
     from geo_diloco.planning.plan import check_request
 
     request = RunRequest(model=model, data=data, **{name: flags.pop(name) for name in _REQUEST_FLAGS})
@@ -108,7 +108,7 @@ def _run(
     command_of: CommandOf,
 ) -> None:
     from geo_diloco.cli.run_view import RunView
-    from geo_diloco.groups.runs.pending import PendingRun
+    from geo_diloco.serving.pending import PendingRun
 
     assert request.model and request.data
     names = [_short_name(request.model), _short_name(Path(request.data[0]).stem)]
@@ -132,8 +132,8 @@ def _run(
         needs_weights = earlier is None and not request.from_scratch
         show_download = stack.enter_context(prefetching(request.model if needs_weights else None, request.revision))
         with keep_talking("loading the libraries"), lasting_imports():
-            from geo_diloco.groups.runs.report import name_witnesses
-            from geo_diloco.groups.runs.result import ModelSaver
+            from geo_diloco.serving.report import name_witnesses
+            from geo_diloco.serving.result import ModelSaver
             from geo_diloco.models.lora import import_libraries
             from geo_diloco.node.folder.rundir import RunDir
 

@@ -18,9 +18,9 @@ from geo_diloco.system import quote, raise_on_signals
 if TYPE_CHECKING:
     from geo_diloco.cli.run_view import RunView
     from geo_diloco.config import PeerConfig
-    from geo_diloco.groups.runs.pending import PendingRun
-    from geo_diloco.groups.runs.progress import RunProgress
-    from geo_diloco.groups.runs.serving import ServedRun, ServingChoices
+    from geo_diloco.serving.pending import PendingRun
+    from geo_diloco.serving.progress import RunProgress
+    from geo_diloco.serving.group_run import ServedRun, ServingChoices
     from geo_diloco.manifest import RunManifest
     from geo_diloco.runtime.wire.status import RunStatus
     from geo_diloco.tools.admin.dashboard import Dashboard
@@ -34,7 +34,7 @@ _GROUPS_ADDRESS = ("relay", "announce", "host", "port", "bootstraps")
 @contextmanager
 def serving(pending: PendingRun, choices: ServingChoices, view: RunView, resume: str = "") -> Iterator[ServedRun]:
     """If the body ends before the run does, say what becomes of the run. `resume` is the command, if it is another."""
-    from geo_diloco.groups.runs.serving import RESUME, ServedRun
+    from geo_diloco.serving.group_run import RESUME, ServedRun
 
     run = ServedRun(pending, choices, view.say)
     try:
@@ -85,9 +85,9 @@ def serve_to_group(
     """Serve a manifest's new run, or the run in a folder, until it has finished. This machine does not train."""
     from geo_diloco.cli.run_view import RunView
     from geo_diloco.groups.folder import GroupFolder
-    from geo_diloco.groups.runs.pending import PendingRun
-    from geo_diloco.groups.runs.report import name_witnesses
-    from geo_diloco.groups.runs.serving import ServingChoices
+    from geo_diloco.serving.pending import PendingRun
+    from geo_diloco.serving.report import name_witnesses
+    from geo_diloco.serving.group_run import ServingChoices
     from geo_diloco.node.folder.rundir import RunDir, export_command
 
     choices = ServingChoices(group=GroupFolder.existing(group), founder=settings, detaches=detach)

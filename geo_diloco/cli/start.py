@@ -135,7 +135,7 @@ def extend(
 
 def _group_for(source: Path, group: str | None, *, detach: bool, has_address: bool) -> str | None:
     """A run returns to its group, unless the command gives an address of its own or asks for its invite."""
-    from geo_diloco.groups.runs.pending import group_of
+    from geo_diloco.serving.pending import group_of
 
     if group is None and not has_address:
         group = group_of(source)

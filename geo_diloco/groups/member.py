@@ -30,11 +30,11 @@ from geo_diloco.errors import (
     RunDirError,
     UserError,
 )
-from geo_diloco.groups.attempts import Attempts, checkpoints_in
+from geo_diloco.node.processes.attempts import Attempts, checkpoints_in
 from geo_diloco.groups.client import GroupClient, ask_standbys
 from geo_diloco.groups.folder import SHORT_ID
 from geo_diloco.groups.membership import ABANDONED_S, MemberFolder, OngoingRun
-from geo_diloco.groups.process import JoinOrder, LearnerOutcome, PeerProcess
+from geo_diloco.node.processes.process import JoinOrder, LearnerOutcome, PeerProcess
 from geo_diloco.groups.site import TorchrunNode, start_learners
 from geo_diloco.groups.standby import LIMITS, MemberStandby
 from geo_diloco.node.api.sidecar import learner_settings

@@ -21,9 +21,9 @@ from geo_diloco.config import PeerConfig, peer_config_from
 from geo_diloco.config.peer import LIMIT_MIN
 from geo_diloco.config.quantities import RATE_MIN
 from geo_diloco.errors import ConfigError, GeoDilocoError, RankError
-from geo_diloco.groups.attempts import Attempts
+from geo_diloco.node.processes.attempts import Attempts
 from geo_diloco.groups.membership import MemberFolder
-from geo_diloco.groups.process import LEAVE_S, JoinOrder, LearnerOutcome, PeerProcess, failure_from
+from geo_diloco.node.processes.process import LEAVE_S, JoinOrder, LearnerOutcome, PeerProcess, failure_from
 from geo_diloco.node.api.signals import StopSignals
 from geo_diloco.node.control.volunteer import volunteer_limits
 from geo_diloco.node.folder.rundir import RunDir, is_held, wait_until_free

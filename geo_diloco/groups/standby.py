@@ -20,7 +20,7 @@ from geo_diloco.errors import (
     RunDirError,
 )
 from geo_diloco.groups.membership import KEPT_DAYS, MemberFolder
-from geo_diloco.groups.process import JoinOrder, LearnerOutcome, PeerProcess
+from geo_diloco.node.processes.process import JoinOrder, LearnerOutcome, PeerProcess
 from geo_diloco.node.api.sidecar import STANDBY_PERCENT, standby_settings
 from geo_diloco.node.folder.rundir import is_held
 from geo_diloco.runtime.wire.group import Announcement, StandbyState

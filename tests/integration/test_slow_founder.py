@@ -11,7 +11,7 @@ from transformers import AutoModelForCausalLM
 import geo_diloco
 from geo_diloco.cli.monitor.status_text import status_text
 from geo_diloco.errors import ModelError
-from geo_diloco.groups.runs.progress import is_trained
+from geo_diloco.serving.progress import is_trained
 from geo_diloco.learner.evaluation import cost, requested
 from geo_diloco.learner.evaluation.heldout import heldout_loss
 from geo_diloco.learner.loop import builtin

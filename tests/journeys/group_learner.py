@@ -4,7 +4,7 @@ import os
 import sys
 from pathlib import Path
 
-from geo_diloco.groups.learner import main
+from geo_diloco.serving.program import main
 from tests.journeys.command import GPU_VARIABLE, STEPS_VARIABLE, hide_hivemind, limit_training, name_machine
 
 if __name__ == "__main__":

@@ -5,7 +5,7 @@ from geo_diloco.groups import member as member_module
 from geo_diloco.groups import standby as standby_module
 from geo_diloco.groups.member import GroupMember
 from geo_diloco.groups.membership import MemberFolder
-from geo_diloco.groups.process import LearnerOutcome, PeerProcess
+from geo_diloco.node.processes.process import LearnerOutcome, PeerProcess
 from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.runtime.wire.group import Announcement, GroupInvite
 

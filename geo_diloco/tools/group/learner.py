@@ -3,4 +3,4 @@
 import runpy
 
 if __name__ == "__main__":
-    runpy.run_module("geo_diloco.groups.learner", run_name="__main__")
+    runpy.run_module("geo_diloco.serving.program", run_name="__main__")

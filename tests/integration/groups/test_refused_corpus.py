@@ -8,7 +8,7 @@ import pytest
 import geo_diloco
 from geo_diloco.config import PeerConfig
 from geo_diloco.errors import DiskShortageError
-from geo_diloco.groups.learner import _check_run
+from geo_diloco.serving.program import _check_run
 from geo_diloco.manifest import DataSpec, ModelSpec, RunManifest, SyncSpec
 from geo_diloco.node.api.standby import Standby
 from geo_diloco.node.folder.rundir import RunDir, read_manifest

@@ -7,7 +7,7 @@ import pytest
 import geo_diloco
 from geo_diloco.config import PeerConfig
 from geo_diloco.errors import ResourceError
-from geo_diloco.groups.learner import _check_run
+from geo_diloco.serving.program import _check_run
 from geo_diloco.manifest import DataSpec, LoraSpec, ModelSpec, RunManifest, SyncSpec
 from geo_diloco.node.api.builtin import join_and_train
 from geo_diloco.runtime.wire.invite import Invite

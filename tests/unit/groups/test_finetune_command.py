@@ -18,8 +18,8 @@ from geo_diloco.cli.run_view import RunView, screen
 from geo_diloco.cli.wrapping import wrapped_line
 from geo_diloco.config import manifest_template
 from geo_diloco.groups.folder import GroupAddress, GroupFolder
-from geo_diloco.groups.runs.pending import PendingRun
-from geo_diloco.groups.runs.progress import Countdown, MachineProgress, RunProgress, training_progress
+from geo_diloco.serving.pending import PendingRun
+from geo_diloco.serving.progress import Countdown, MachineProgress, RunProgress, training_progress
 from geo_diloco.planning.data_keys import EXAMPLE_CHATS, source_path
 from geo_diloco.planning.plan import plan_run
 from geo_diloco.planning.request import RunRequest

@@ -13,8 +13,8 @@ import torch
 from geo_diloco.cli.init import _ask_for_gpus
 from geo_diloco.config import PeerConfig
 from geo_diloco.groups import learner, process
-from geo_diloco.groups.process import JoinOrder
-from geo_diloco.groups.runs.serving import ServedRun, ServingChoices
+from geo_diloco.node.processes.process import JoinOrder
+from geo_diloco.serving.group_run import ServedRun, ServingChoices
 from geo_diloco.groups.site import GpuLearners
 from tests.support.waiting import wait_until
 
@@ -72,7 +72,7 @@ def test_each_gpu_gets_a_learner_and_a_share_of_the_limits(tmp_path):
 
 
 def test_a_card_that_crashes_trains_again_while_the_others_go_on(tmp_path, monkeypatch):
-    monkeypatch.setattr("geo_diloco.groups.attempts.RETRY_S", 0.0)
+    monkeypatch.setattr("geo_diloco.node.processes.attempts.RETRY_S", 0.0)
     lines = []
     with closing(GpuLearners(PeerConfig(), lines.append)) as learners:
 
@@ -161,8 +161,8 @@ def test_init_plans_for_any_makers_gpu(kind, monkeypatch):
 
 @pytest.mark.parametrize("device", ["auto", "cpu"])
 def test_finetune_plans_for_any_makers_gpu(kind, device, tmp_path, monkeypatch):
-    monkeypatch.setattr("geo_diloco.groups.runs.serving.OwnLearner", Mock())
-    monkeypatch.setattr("geo_diloco.groups.runs.serving.lasting_imports", MagicMock())
+    monkeypatch.setattr("geo_diloco.serving.group_run.OwnLearner", Mock())
+    monkeypatch.setattr("geo_diloco.serving.group_run.lasting_imports", MagicMock())
     choices = ServingChoices(group=None, founder=PeerConfig(), learner=PeerConfig(device=device))
     with ServedRun(Mock(lock=tmp_path / "lock", folder=lambda: None), choices, print) as run:
         assert run.has_gpus() == (device == "auto")

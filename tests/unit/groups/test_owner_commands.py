@@ -16,7 +16,7 @@ from geo_diloco.groups import rights, stakes
 from geo_diloco.groups.folder import MEMBERS_MAX, GroupAddress, GroupFolder, RunCopy, taking_turns
 from geo_diloco.groups.host import GroupHost
 from geo_diloco.groups.membership import MemberFolder
-from geo_diloco.groups.runs import serving
+from geo_diloco.serving import serving
 from geo_diloco.node.folder.rundir import RunDir, read_manifest
 from geo_diloco.runtime.wire.group import AWAITED_MAX, CheckIn, GroupStage, admission_proof
 from geo_diloco.tools.admin.access.invites import access, create_invite

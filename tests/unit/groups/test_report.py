@@ -6,8 +6,8 @@ import pytest
 
 from geo_diloco.common.observability import EventLog
 from geo_diloco.groups.folder import MemberRecord
-from geo_diloco.groups.runs.crew import LEARNER_FOLDER
-from geo_diloco.groups.runs.report import adopt_report, name_witnesses
+from geo_diloco.serving.crew import LEARNER_FOLDER
+from geo_diloco.serving.report import adopt_report, name_witnesses
 from geo_diloco.monitoring.report import report_of
 from geo_diloco.node.folder.evaluators import newest_evaluators
 from geo_diloco.node.folder.rundir import RunDir

@@ -9,11 +9,11 @@ from unittest.mock import Mock
 import pytest
 
 from geo_diloco.cli import app as cli
-from geo_diloco.groups.runs import result
-from geo_diloco.groups.runs.pending import PendingRun
-from geo_diloco.groups.runs.progress import is_trained
-from geo_diloco.groups.runs.result import ModelSaver
-from geo_diloco.groups.runs.serving import ServedRun
+from geo_diloco.serving import result
+from geo_diloco.serving.pending import PendingRun
+from geo_diloco.serving.progress import is_trained
+from geo_diloco.serving.result import ModelSaver
+from geo_diloco.serving.group_run import ServedRun
 from geo_diloco.node import export
 from geo_diloco.protocol.reasons import Why
 from geo_diloco.runtime.wire.status import RunStatus, WaitInfo

@@ -6,7 +6,7 @@ import pytest
 
 from geo_diloco.config import PeerConfig
 from geo_diloco.errors import InterconnectError, RankError
-from geo_diloco.groups.process import LearnerOutcome, PeerProcess
+from geo_diloco.node.processes.process import LearnerOutcome, PeerProcess
 from geo_diloco.groups.site import RankLearners, TorchrunNode
 
 

@@ -13,8 +13,8 @@ from typing import Any
 from geo_diloco import system
 from geo_diloco.common.observability import EventLog
 from geo_diloco.errors import GeoDilocoError
-from geo_diloco.groups.runs.crew import LEARNER_FOLDER
-from geo_diloco.groups.runs.pending import SavedModel
+from geo_diloco.serving.crew import LEARNER_FOLDER
+from geo_diloco.serving.pending import SavedModel
 from geo_diloco.models.base_weights import stored_precision
 from geo_diloco.node.folder.rundir import RunDir, disk_failures, read_manifest
 from geo_diloco.system.temporary import temporary_folder

@@ -23,7 +23,7 @@ from geo_diloco.errors import GeoDilocoError
 from geo_diloco.runtime.wire.group import MemberState
 from geo_diloco.system.processes import is_suspended, start_detached
 
-PROGRAM = "geo_diloco.groups.learner"
+PROGRAM = "geo_diloco.serving.program"
 LEAVE_S = 90.0
 """How long a learner may take to hand in its work and save, before it is killed, unless `--leave-within` says."""
 KILL_SIGNAL = 9

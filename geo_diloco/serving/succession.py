@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from geo_diloco.errors import GeoDilocoError, TransferError
 from geo_diloco.groups.folder import SHORT_ID, MemberRecord, MemberSighting
 from geo_diloco.groups.membership import KEPT_DAYS
-from geo_diloco.groups.runs.crew import GroupCrew
+from geo_diloco.serving.crew import GroupCrew
 from geo_diloco.groups.stakes import MUCH_WORK_S, missed_seconds
 from geo_diloco.monitoring.outlook import duration_text
 from geo_diloco.node.api.thread import NodeThread

@@ -18,11 +18,11 @@ from geo_diloco.errors import ConfigError, DirectoryError, GeoDilocoError, UserE
 from geo_diloco.groups.folder import GroupFolder, taking_turns
 from geo_diloco.groups.host import GroupHost
 from geo_diloco.groups.rights import revoke_lost_rights
-from geo_diloco.groups.runs.crew import GroupCrew, OwnLearner
-from geo_diloco.groups.runs.pending import PendingRun, record_group
-from geo_diloco.groups.runs.progress import MachineProgress, RunProgress, is_trained, training_progress
-from geo_diloco.groups.runs.report import adopt_report
-from geo_diloco.groups.runs.succession import Succession, status_with_model
+from geo_diloco.serving.crew import GroupCrew, OwnLearner
+from geo_diloco.serving.pending import PendingRun, record_group
+from geo_diloco.serving.progress import MachineProgress, RunProgress, is_trained, training_progress
+from geo_diloco.serving.report import adopt_report
+from geo_diloco.serving.succession import Succession, status_with_model
 from geo_diloco.manifest import RunManifest
 from geo_diloco.node.folder.rundir import RunDir, read_manifest
 from geo_diloco.runtime.discovery.contacts import Contacts

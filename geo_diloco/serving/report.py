@@ -9,7 +9,7 @@ from contextlib import suppress
 from geo_diloco.common.observability import EventLog
 from geo_diloco.errors import RunDirError
 from geo_diloco.groups.folder import SHORT_ID, GroupFolder, MemberRecord
-from geo_diloco.groups.runs.crew import LEARNER_FOLDER
+from geo_diloco.serving.crew import LEARNER_FOLDER
 from geo_diloco.manifest import PeerId, RunId, Seq
 from geo_diloco.node.folder.evaluators import record_evaluators
 from geo_diloco.node.folder.finished import ended_status, save_late_losses

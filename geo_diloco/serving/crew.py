@@ -14,9 +14,9 @@ from geo_diloco.errors import DirectoryError, RemoteProtocolError
 from geo_diloco.groups.folder import MemberRecord, MemberSighting, RunCopy, why_no_standby
 from geo_diloco.groups.host import GroupHost
 from geo_diloco.groups.member import member_name
-from geo_diloco.groups.process import JoinOrder, LearnerOutcome
+from geo_diloco.node.processes.process import JoinOrder, LearnerOutcome
 from geo_diloco.groups.rights import INVITE_PREFIXES, invite_stem, revoke_lost_rights, rights_of
-from geo_diloco.groups.runs.progress import MachineProgress
+from geo_diloco.serving.progress import MachineProgress
 from geo_diloco.groups.site import GpuLearners
 from geo_diloco.manifest import RunManifest
 from geo_diloco.monitoring.problems import silent_learners

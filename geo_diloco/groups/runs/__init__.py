@@ -1,1 +1,0 @@
-"""Serve a run to a group, or to this machine alone, from its founding to its result."""
