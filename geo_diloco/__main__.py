@@ -17,7 +17,7 @@ from types import FrameType
 from geo_diloco.system import outlive_terminal, raise_on_signals, stop_signals
 from geo_diloco.system.interrupts import lasting_interrupts
 
-TAKES_PART = frozenset({"bootstrap", "relay", "start", "join"})
+TAKES_PART = frozenset({"bootstrap", "relay", "start", "join", "supervised"})
 """Commands that run until told to leave. Of the others, who is interrupted has not done what was asked."""
 INTERRUPTED = 128 + signal.SIGINT
 EXIT_S = 2.0
@@ -39,8 +39,6 @@ def main() -> None:
 
 
 def _run_command() -> None:
-    from geo_diloco.cli.app import main as run_command
-
     if TAKES_PART.intersection(sys.argv[1:2]):
         from geo_diloco.node.control.deadline import LeaveDeadline
 
@@ -57,7 +55,15 @@ def _run_command() -> None:
         from geo_diloco.cli.gguf import with_gguf_type
 
         sys.argv = with_gguf_type(sys.argv)
-    run_command()
+    if sys.argv[1:] == ["supervised"]:  # no command, but the process that `join` starts for its peer
+        from geo_diloco.cli.join import take_part
+        from geo_diloco.serving import program
+
+        program.main(take_part)
+    else:
+        from geo_diloco.cli import app
+
+        app.main()
 
 
 def _limit_exit() -> None:

@@ -24,7 +24,7 @@ _SHOWN_FLAGS = {"no_train", "config", *(name for name, setting in SETTINGS.items
 
 def doctor(
     invite: Annotated[
-        str | None, typer.Argument(help="The run's invite, a file that holds it, or env:NAME. Optional.")
+        str | None, typer.Argument(help="The invite of a group or a run, a file that holds it, or env:NAME. Optional.")
     ] = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print the report as JSON.")] = False,
     strict: Annotated[bool, typer.Option("--strict", help="Exit with status 1 on warnings too.")] = False,
@@ -37,6 +37,7 @@ def doctor(
     Exits with status 1 if it finds an error.
     """
     from geo_diloco.cli.monitor.notices import wait_notices
+    from geo_diloco.runtime.wire.group import GroupInvite
     from geo_diloco.runtime.wire.invite import Invite
     from geo_diloco.tools.doctor.diagnose import diagnose
 
@@ -44,7 +45,8 @@ def doctor(
         invite = FROM_ENVIRONMENT
     try:
         options.check_number("--timeout", timeout, 0.1, 600)
-        parsed = None if invite is None else Invite.parse(invite_text(invite))
+        text = None if invite is None else invite_text(invite)
+        parsed = None if text is None else GroupInvite.parse(text) or Invite.parse(text)
         settings = {name: value for name, value in flags.items() if name in SETTINGS}
         config = options.peer_config(flags["config"], **settings)
     except UserError as exc:

@@ -29,10 +29,12 @@ from geo_diloco.planning.request import RunRequest
 from geo_diloco.system import command_line, quote
 
 if TYPE_CHECKING:
-    from geo_diloco.serving.pending import PendingRun
-    from geo_diloco.serving.group_run import ServedRun, ServingChoices
+    from geo_diloco.cli.run_view import RunView
+    from geo_diloco.groups.folder import GroupFolder
     from geo_diloco.manifest import RunManifest
     from geo_diloco.models.gguf.converter import GgufConverter
+    from geo_diloco.serving.attended import AttendedRun
+    from geo_diloco.serving.pending import PendingRun
 
 _NOT_FLAGS = (
     *("model", "data", "device", "lora", "private", "from_run", "gpus", "tokens", "schedule", "snapshot"),
@@ -69,10 +71,13 @@ def finetune(
     Without --group, this trains on this machine alone, which no other can reach. After Ctrl-C or a crash, the same
     command resumes. It also rejoins a run that a group has gone on with, or collects its model.
     """
+    from geo_diloco.cli.run_view import RunView
     from geo_diloco.config import peer_config_from
     from geo_diloco.groups.folder import GroupFolder
-    from geo_diloco.serving.group_run import ServingChoices
     from geo_diloco.planning.plan import check_request
+    from geo_diloco.serving.attended import AttendedRun
+    from geo_diloco.serving.group_run import GroupRun
+    from geo_diloco.serving.pending import PendingRun
 
     request = RunRequest(model=model, data=data, **{name: flags.pop(name) for name in _REQUEST_FLAGS})
     request = replace(request, lora=not request.from_scratch if lora is None else lora)
@@ -81,14 +86,17 @@ def finetune(
     more_words = flag_words({"group": group, "to": to, "gguf": gguf, "detach": detach or None} | flags)
     config = peer_config(flags.pop("config"), log_level="info" if verbose else None, **flags)
     _check_sources([source_path(each) for each in (*data, request.test_data) if each])
-    choices = ServingChoices(
-        group=None if group is None else GroupFolder.existing(group),
-        founder=peer_config_from(config.model_dump(include=_FOR_FOUNDER, exclude_unset=True)),
-        learner=config.model_copy(update=_ONLY_FOR_JOIN),
-        detaches=detach,
-    )
+    if detach and group is None:
+        raise ConfigError("--detach hands the run over to a member of a group; add --group, or leave it out")
+    folder = None if group is None else GroupFolder.existing(group)
     check_request(request)
-    _run(request, choices, to, converter_for(gguf), lambda other, is_repeated: finetune_command(other, more_words))
+    converter = converter_for(gguf)
+    pending = PendingRun.of_finetune(request, group, finetune_command(request, more_words))
+    view = RunView()
+    founder = peer_config_from(config.model_dump(include=_FOR_FOUNDER, exclude_unset=True))
+    kind = AttendedRun if folder is None else partial(GroupRun, folder)
+    run = kind(pending, founder, view.say, learner=config.model_copy(update=_ONLY_FOR_JOIN), detaches=detach)
+    _run(request, run, folder, view, to, converter, lambda other, is_repeated: finetune_command(other, more_words))
 
 
 options.add_flags(finetune, request=_REQUEST_FLAGS, settings=_SETTINGS)
@@ -102,22 +110,21 @@ def finetune_command(request: RunRequest, more_words: list[str]) -> str:
 
 def _run(
     request: RunRequest,
-    choices: ServingChoices,
+    run: AttendedRun,
+    group: GroupFolder | None,
+    view: RunView,
     to: Path | None,
     converter: GgufConverter | None,
     command_of: CommandOf,
 ) -> None:
-    from geo_diloco.cli.run_view import RunView
-    from geo_diloco.serving.pending import PendingRun
+    from geo_diloco.serving.run import RunObserver
 
     assert request.model and request.data
     names = [_short_name(request.model), _short_name(Path(request.data[0]).stem)]
-    group = None if choices.group is None else choices.group.name
-    pending = PendingRun.of_finetune(request, group, command_of(request, False))
+    pending = run.pending
     choose_target = partial(_target, pending, to, "-".join(names))
     choose_target()
-    view = RunView()
-    with serving(pending, choices, view) as run, ExitStack() as stack:
+    with serving(run), ExitStack() as stack:
         choose_target()  # the command before this one may have taken it
         if (earlier := pending.folder()) is not None:
             is_saved = pending.saved_model() is not None
@@ -132,22 +139,22 @@ def _run(
         needs_weights = earlier is None and not request.from_scratch
         show_download = stack.enter_context(prefetching(request.model if needs_weights else None, request.revision))
         with keep_talking("loading the libraries"), lasting_imports():
-            from geo_diloco.serving.report import name_witnesses
-            from geo_diloco.serving.result import ModelSaver
             from geo_diloco.models.lora import import_libraries
             from geo_diloco.node.folder.rundir import RunDir
+            from geo_diloco.serving.report import name_witnesses
+            from geo_diloco.serving.result import ModelSaver
 
             import_libraries()
-        source = earlier or _plan(request, run, command_of, has_group=choices.group is not None)
+        source = earlier or _plan(request, run, command_of, has_group=group is not None)
         if converter is not None:
             _check_converts(converter, source)
         show_download()
         saver = ModelSaver(choose_target, view.say)
         with view.showing():
-            status = run.serve(source, view.show, saver.save_early)
+            status = run.serve(source, RunObserver(show=view.show, on_trained=saver.save_early))
         if status is None:
             return
-        status = name_witnesses(RunDir(run.folder), status, choices.group)
+        status = name_witnesses(RunDir(run.folder), status, group)
         to = saver.finish(run.folder)
         pending.end()
     answer("\n".join([*result_lines(status), f"The model is saved. Try it with: geo-diloco chat {quote(str(to))}"]))
@@ -164,7 +171,7 @@ def _check_converts(converter: GgufConverter, source: RunManifest | Path) -> Non
         rehearse(converter, read_manifest(RunDir(source)) if isinstance(source, Path) else source)
 
 
-def _plan(request: RunRequest, run: ServedRun, command_of: CommandOf, *, has_group: bool) -> RunManifest:
+def _plan(request: RunRequest, run: AttendedRun, command_of: CommandOf, *, has_group: bool) -> RunManifest:
     from geo_diloco.cli.plan_text import finetune_lines
 
     request = replace(request, device="cuda" if run.has_gpus() else "cpu", private=True)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import sys
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Annotated, Any
@@ -20,7 +19,7 @@ if TYPE_CHECKING:
     from geo_diloco.runtime.wire.group import GroupInvite
 
 GROUP_PORT = 31342
-_NOT_FOR_MEMBERS = ("backup", "contacts", "bootstraps")
+_NOT_FOR_MEMBERS = ("contacts", "bootstraps")
 
 app = typer.Typer(
     help="Create and manage a group: machines that join once, and then train each of your runs.",
@@ -251,7 +250,8 @@ def join_group(
     for_runs: Mapping[str, object],
     *,
     at_login: bool,
-    exit_with_run: bool = False,
+    is_job: bool,
+    exit_with_run: bool,
 ) -> None:
     """`for_runs` has the values of those flags of `join` that are no settings, and that a member cannot use."""
     from geo_diloco.common.observability import printable
@@ -280,8 +280,6 @@ def join_group(
     launched = TorchrunNode.take_from_environment()
     if launched is not None and launched.local_rank > 0:
         return
-    if launched is not None and at_login:
-        raise ConfigError("--at-login can't start torchrun; leave it out, and start this command from your scheduler")
     node = node_of_one_learner(settings, launched)
     if launched is not None:
         leave_with_torchrun()
@@ -290,7 +288,7 @@ def join_group(
         return
     if launched is not None:
         wait_for_earlier_job(membership, settings, tell)
-    is_job = launched is not None or "SLURM_JOB_ID" in os.environ
+    is_job = is_job or launched is not None
     with failing_for_good():
         serve_group(
             membership, settings, tell, at_login=at_login, node=node, is_job=is_job, exits_with_run=exit_with_run

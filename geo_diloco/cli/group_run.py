@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -16,39 +16,35 @@ from geo_diloco.errors import ConfigError
 from geo_diloco.system import quote, raise_on_signals
 
 if TYPE_CHECKING:
-    from geo_diloco.cli.run_view import RunView
     from geo_diloco.config import PeerConfig
-    from geo_diloco.serving.pending import PendingRun
-    from geo_diloco.serving.progress import RunProgress
-    from geo_diloco.serving.group_run import ServedRun, ServingChoices
     from geo_diloco.manifest import RunManifest
+    from geo_diloco.node import FounderInfo
     from geo_diloco.runtime.wire.status import RunStatus
-    from geo_diloco.tools.admin.dashboard import Dashboard
+    from geo_diloco.serving.attended import AttendedRun
 
 Detach = Annotated[
-    bool, typer.Option("--detach", help="Hand the run to a trusted member and return. Repeat without it to collect.")
+    bool, typer.Option("--detach", help="Hand the run to a standby or trusted member, and return. Repeat to collect.")
 ]
 _GROUPS_ADDRESS = ("relay", "announce", "host", "port", "bootstraps")
 
 
 @contextmanager
-def serving(pending: PendingRun, choices: ServingChoices, view: RunView, resume: str = "") -> Iterator[ServedRun]:
+def serving(run: AttendedRun, resume: str = "") -> Iterator[None]:
     """If the body ends before the run does, say what becomes of the run. `resume` is the command, if it is another."""
-    from geo_diloco.serving.group_run import RESUME, ServedRun
+    from geo_diloco.serving.attended import RESUME
 
-    run = ServedRun(pending, choices, view.say)
     try:
         with run:
-            yield run
+            yield
     except (KeyboardInterrupt, SystemExit):
-        if choices.learner is not None and (saved := pending.saved_model()) is not None and saved.digests:
+        if run.learner_config and (saved := run.pending.saved_model()) is not None and saved.digests:
             say(f"stopped; the model is saved in {saved.folder}. For its report, run the same command", err=True)
-        elif run.successor is None and pending.folder() is not None:
+        elif run.successor is None and run.pending.folder() is not None:
             say(f"stopped; resume with `{resume}`" if resume else f"stopped; {RESUME}", err=True)
         raise
     finally:
         if run.successor is not None:
-            _say_handed_over(run.successor, resume, is_detached=choices.detaches)
+            _say_handed_over(run.successor, resume, is_detached=run.detaches)
 
 
 def _say_handed_over(member: str, resume: str, *, is_detached: bool) -> None:
@@ -77,57 +73,45 @@ def serve_to_group(
     source: Path,
     group: str,
     settings: PeerConfig,
+    on_ready: Callable[[FounderInfo], None],
     *,
     detach: bool,
-    is_extension: bool = False,
-    page: Dashboard | None = None,
+    is_extension: bool,
 ) -> None:
     """Serve a manifest's new run, or the run in a folder, until it has finished. This machine does not train."""
     from geo_diloco.cli.run_view import RunView
     from geo_diloco.groups.folder import GroupFolder
+    from geo_diloco.node.folder.rundir import RunDir, export_command
+    from geo_diloco.serving.group_run import GroupRun
     from geo_diloco.serving.pending import PendingRun
     from geo_diloco.serving.report import name_witnesses
-    from geo_diloco.serving.group_run import ServingChoices
-    from geo_diloco.node.folder.rundir import RunDir, export_command
+    from geo_diloco.serving.run import RunObserver
 
-    choices = ServingChoices(group=GroupFolder.existing(group), founder=settings, detaches=detach)
+    folder = GroupFolder.existing(group)
     manifest = _checked_manifest(source)
     pending = PendingRun.of_start(source, group, settings.run_dir)
     raise_on_signals()
     view = RunView(counts_tokens=True)
-    is_introduced = False
 
-    def show(progress: RunProgress) -> None:
-        nonlocal is_introduced
-        if not is_introduced and (folder := pending.folder()) is not None:
-            is_introduced = True
-            _introduce(folder, view, page)
-        view.show(progress)
+    def introduce(info: FounderInfo) -> None:
+        view.run = info.run[:8]
+        view.say(f"run {info.name} ({view.run}) has the folder `{quote(str(info.run_dir))}`")
+        view.say(f"to see more of it, run `geo-diloco status {view.run}`")
+        on_ready(info)
 
-    resume = f"geo-diloco start {quote(str(source))}" if is_extension else ""
-    with serving(pending, choices, view, resume) as run:
+    run = GroupRun(folder, pending, settings, view.say, detaches=detach)
+    with serving(run, f"geo-diloco start {quote(str(source))}" if is_extension else ""):
         earlier = pending.folder()
         if earlier is not None and source.is_file():
             say("resuming the unfinished run of this command")
         with view.showing():
-            status = run.serve(earlier or manifest, show)
+            status = run.serve(earlier or manifest, RunObserver(on_ready=introduce, show=view.show))
         if status is None:
             return
-        status = name_witnesses(RunDir(run.folder), status, choices.group)
+        status = name_witnesses(RunDir(run.folder), status, folder)
         pending.end()
     command = export_command(run.folder, has_adapter=status.has_adapter)
     answer("\n".join([*result_lines(status), f"The run is finished. Export the model with: {command}"]))
-
-
-def _introduce(folder: Path, view: RunView, page: Dashboard | None) -> None:
-    from geo_diloco.node.folder.rundir import RunDir, read_manifest
-
-    manifest = read_manifest(RunDir(folder))
-    view.run = manifest.run_id()[:8]
-    view.say(f"run {manifest.name} ({view.run}) has the folder `{quote(str(folder))}`")
-    view.say(f"to see more of it, run `geo-diloco status {view.run}`")
-    if page is not None:
-        page.watch_on_demand(folder)
 
 
 def refuse_addresses(flags: dict[str, object]) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
@@ -11,9 +12,9 @@ import typer
 from geo_diloco.cli import options
 from geo_diloco.cli.monitor.dashboard import DashboardFlag, DashboardListen, optional_dashboard
 from geo_diloco.cli.monitor.notices import keep_talking
-from geo_diloco.cli.options import peer_config
+from geo_diloco.cli.options import peer_config, say
 from geo_diloco.common.imports import lasting_imports
-from geo_diloco.common.machine_settings import SETTINGS
+from geo_diloco.common.machine_settings import SETTINGS, UNSUPERVISED_VARIABLE
 from geo_diloco.errors import ConfigError, GeoDilocoError
 from geo_diloco.runtime.discovery.availability import require_dht_for_standby
 from geo_diloco.runtime.wire.invite_source import FROM_ENVIRONMENT, invite_text
@@ -37,7 +38,7 @@ def join(
         str, typer.Argument(help="The invite of a group or a run, a file that holds it, or env:NAME.")
     ] = FROM_ENVIRONMENT,
     no_train: NoTrain = False,
-    at_login: Annotated[bool, typer.Option("--at-login", help="For a group: also start at every login.")] = False,
+    at_login: Annotated[bool, typer.Option("--at-login", help="Also start at every login.")] = False,
     dashboard: DashboardFlag = False,
     dashboard_listen: DashboardListen = None,
     exit_with_run: Annotated[
@@ -48,38 +49,43 @@ def join(
 ) -> None:
     """Lend this machine to a group, run after run, or train in one run until it is finished.
 
-    Press Ctrl-C to leave; join again to resume. With --announce or --relay, this machine can take over if the syncer
-    fails. In a group, the owner must trust it for that, and the group's relay needs no flag.
+    Press Ctrl-C to leave; join again to resume. After a crash, the learner starts again by itself. With --announce or
+    --relay, this machine can take over if the syncer fails. In a group, the owner must trust it for that, and the
+    group's relay needs no flag.
     """
     from geo_diloco.config import default_root
+    from geo_diloco.node.processes.login import LoginEntry
     from geo_diloco.runtime.wire.group import GroupInvite
     from geo_diloco.runtime.wire.invite import Invite
+    from geo_diloco.serving.supervised import supervise
 
     text = invite_text(invite)
-    group = GroupInvite.parse(text)
-    if group is not None:
+    parsed = GroupInvite.parse(text) or Invite.parse(text)
+    settings = peer_config(flags.pop("config"), **flags)
+    is_job = "SLURM_JOB_ID" in os.environ
+    is_rank = "TORCHELASTIC_RUN_ID" in os.environ
+    if at_login and is_rank:
+        raise ConfigError("--at-login can't start torchrun; leave it out, and start this command from your scheduler")
+    if isinstance(parsed, GroupInvite):
         from geo_diloco.cli.group import join_group
 
         for_runs = {"--no-train": no_train, "--dashboard": dashboard or dashboard_listen}
-        join_group(
-            group, peer_config(flags.pop("config"), **flags), for_runs, at_login=at_login, exit_with_run=exit_with_run
-        )
+        join_group(parsed, settings, for_runs, at_login=at_login, is_job=is_job, exit_with_run=exit_with_run)
         return
-    parsed = Invite.parse(text)
-    if at_login:
-        raise ConfigError("--at-login needs the invite of a group, and this is a single run's; leave it out")
-    settings = peer_config(flags.pop("config"), **flags)
     parsed.check_role(trains=not no_train, serves=settings.can_serve)
     _check_flags(flags, settings, no_train)
     if settings.can_serve:
         require_dht_for_standby()
+    if at_login:
+        entry = LoginEntry.of_run(parsed.run).add(parsed.to_string(), settings, *["--no-train"] * no_train)
+        until = f"the run ends or you run `geo-diloco remove {parsed.run[:8]}`"
+        say(f"this peer now starts at every login, until {until}; see {entry}", err=True)
     with optional_dashboard(dashboard, dashboard_listen) as page:
         if page is not None:
             page.watch_on_demand(settings.run_dir or default_root(parsed.run), parsed, settings.contacts)
-        if no_train:
-            raise typer.Exit(_run_without_training(parsed, settings))
-        with keep_talking("preparing to train") as stop_talking:
-            _train(parsed, settings, stop_talking)
+        if is_rank or settings.parallel in ("ddp", "fsdp") or UNSUPERVISED_VARIABLE in os.environ:
+            raise typer.Exit(take_part(parsed, settings, not no_train))  # the launcher restarts all ranks together
+        raise typer.Exit(supervise(parsed, settings, partial(say, err=True), trains=not no_train, is_job=is_job))
 
 
 options.add_flags(join, settings=list(SETTINGS))
@@ -96,6 +102,18 @@ def _check_flags(flags: dict[str, object], settings: PeerConfig, no_train: bool)
         raise ConfigError("--hours, --when-idle and --pause-on-battery pause training; leave them out with --no-train")
     if no_train and (parallel := flags["parallel"]) not in (None, "off"):
         raise ConfigError(f"--parallel {parallel} applies only to training; leave it out with --no-train")
+
+
+def take_part(invite: Invite, settings: PeerConfig, trains: bool) -> int:
+    """Be the peer in this process. One that does not train is a standby if it has an address, and else a follower."""
+    if trains:
+        with keep_talking("preparing to train") as stop_talking:
+            _train(invite, settings, stop_talking)
+        return 0
+    with lasting_imports():
+        from geo_diloco.node import run_follower, run_standby
+
+    return run_standby(invite, settings) if settings.can_serve else run_follower(invite, settings)
 
 
 def _train(invite: Invite, settings: PeerConfig, on_training: Callable[[], None]) -> None:
@@ -124,11 +142,3 @@ def _refuse_script_run(peer: Peer) -> None:
             "and run that script (see docs/guides/post-training.md). "
             "To act as a standby or follower, add --no-train"
         )
-
-
-def _run_without_training(invite: Invite, settings: PeerConfig) -> int:
-    """Run as a standby if this peer has an address, and otherwise as a follower."""
-    with lasting_imports():
-        from geo_diloco.node import run_follower, run_standby
-
-    return run_standby(invite, settings) if settings.can_serve else run_follower(invite, settings)

@@ -19,8 +19,8 @@ from geo_diloco.cli.options import say
 from geo_diloco.cli.wrapping import wrapped
 from geo_diloco.common.observability import printable
 from geo_diloco.config.quantities import tokens_text
-from geo_diloco.serving.progress import Countdown, GroupForecast, MachineProgress, RunProgress
 from geo_diloco.monitoring.outlook import duration_text, rate_text, share_text
+from geo_diloco.serving.progress import Countdown, GroupForecast, MachineProgress, RunProgress
 
 LINE_EVERY_S = 15.0
 SLOWING_S = 900.0

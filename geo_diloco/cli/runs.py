@@ -137,6 +137,7 @@ def remove(
     from geo_diloco.common.observability import printable, size_text
     from geo_diloco.groups.folder import held_runs
     from geo_diloco.node.folder.rundir import RunDir, read_manifest
+    from geo_diloco.node.processes.login import LoginEntry
     from geo_diloco.tools.admin.runs import check_stopped, find_run, local_runs, remove_run
 
     if os.path.isfile(os.path.join(run, "manifest.json")):
@@ -156,5 +157,6 @@ def remove(
         if not typer.confirm(f"{warning[0].upper()}{warning[1:]}. Remove it?"):
             answer("nothing was removed")
             return
+    LoginEntry.of_run(found.run).remove()
     kept = [f"{path} stays, because it holds other files" for path in remove_run(found)]
     answer("\n".join([f"removed {what}", *kept]))

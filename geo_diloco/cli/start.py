@@ -9,8 +9,10 @@ from __future__ import annotations
 import dataclasses
 import json
 import os
+import sys
 import threading
 import time
+from contextlib import redirect_stdout
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -23,7 +25,7 @@ from geo_diloco.cli.monitor.notices import keep_talking
 from geo_diloco.cli.options import peer_config, say
 from geo_diloco.cli.runs import OWNER, locate
 from geo_diloco.common.machine_settings import SETTINGS
-from geo_diloco.errors import ConfigError, GeoDilocoError, RunDirError
+from geo_diloco.errors import GeoDilocoError, RunDirError
 from geo_diloco.system import quote
 
 if TYPE_CHECKING:
@@ -64,17 +66,13 @@ def start(
     """
     settings = peer_config(flags.pop("config"), device=device, **flags)
     source = Path(locate(source, OWNER, takes_invite=False))
-    group = _group_for(source, group, detach=detach, has_address=settings.can_serve or as_json)
+    group = _group_for(source, group, has_address=settings.can_serve or as_json)
     if group is not None:
         refuse_addresses(flags)
-        _refuse_json_with_group(as_json=as_json)
-        with optional_dashboard(dashboard, dashboard_listen) as page:
-            serve_to_group(source, group, settings, detach=detach, page=page)
-        return
-    if source.is_file():
+    elif source.is_file():
         source = _source_to_serve(source, settings.run_dir)
     with optional_dashboard(dashboard, dashboard_listen) as page:
-        _serve(source, settings, page, as_json=as_json, hide_invite=hide_invite)
+        _serve(source, group, settings, page, detach=detach, as_json=as_json, hide_invite=hide_invite)
 
 
 options.add_flags(start, settings=[name for name, setting in SETTINGS.items() if "start" in setting.commands])
@@ -106,12 +104,11 @@ def extend(
     from geo_diloco.node.addresses.settings import check_can_found
 
     folder = Path(locate(run, OWNER, takes_invite=False))
-    group = _group_for(folder, group, detach=detach, has_address=as_json)
+    group = _group_for(folder, group, has_address=as_json)
     if group is not None:
         from geo_diloco.groups.folder import GroupFolder
 
         GroupFolder.existing(group)
-        _refuse_json_with_group(as_json=as_json)
     else:
         check_can_found(folder, peer_config(None))
     with keep_talking("waiting for the founder to leave") as stop_talking:
@@ -127,45 +124,63 @@ def extend(
         if value
     ]
     say(f"the run now stops after {' or '.join(limits)} in all" if limits else "the run now has no limit", err=True)
-    if group is not None:
-        serve_to_group(folder, group, peer_config(None), detach=detach, is_extension=True)
-        return
-    _serve(folder, peer_config(None), None, as_json=as_json, hide_invite=bool(os.environ.get("GEO_DILOCO_HIDE_INVITE")))
+    hide = bool(os.environ.get("GEO_DILOCO_HIDE_INVITE"))
+    _serve(folder, group, peer_config(None), None, detach=detach, as_json=as_json, hide_invite=hide, is_extension=True)
 
 
-def _group_for(source: Path, group: str | None, *, detach: bool, has_address: bool) -> str | None:
+def _group_for(source: Path, group: str | None, *, has_address: bool) -> str | None:
     """A run returns to its group, unless the command gives an address of its own or asks for its invite."""
     from geo_diloco.serving.pending import group_of
 
-    if group is None and not has_address:
-        group = group_of(source)
-    if detach and group is None:
-        raise ConfigError("--detach hands the run over to a member of a group; add --group, or leave it out")
-    return group
+    return group if group is not None or has_address else group_of(source)
 
 
-def _refuse_json_with_group(*, as_json: bool) -> None:
-    if as_json:
-        remedy = "leave it out, and run `geo-diloco status --json` beside this command"
-        raise ConfigError("--json does not apply to a group's run", remedy=remedy)
+def _serve(
+    source: Path,
+    group: str | None,
+    settings: PeerConfig,
+    page: Dashboard | None,
+    *,
+    detach: bool,
+    as_json: bool,
+    hide_invite: bool,
+    is_extension: bool = False,
+) -> None:
+    """With `as_json`, the standard output has only that object."""
+    from geo_diloco.common.observability import printable
+    from geo_diloco.node.addresses.settings import check_can_found
+    from geo_diloco.serving.run import RunObserver, ServedRun
 
+    stdout = sys.stdout
 
-def _serve(source: Path, settings: PeerConfig, page: Dashboard | None, *, as_json: bool, hide_invite: bool) -> None:
     def on_ready(info: FounderInfo) -> None:
-        stop_talking()
-        (_print_json if as_json else _print_text)(_as_files(info) if hide_invite else info)
-        if info.finished is None:
+        shown = _as_files(info) if hide_invite else info
+        if as_json:
+            with redirect_stdout(stdout):
+                say(json.dumps(dataclasses.asdict(shown), default=str))
+        elif group is None:
+            _print_text(shown, detach=detach)
+        if group is None and info.finished is None:
             threading.Thread(target=_warn_if_unreachable, args=(info,), name="reachability", daemon=True).start()
         if page is not None:
             page.watch_on_demand(info.run_dir)
 
+    if group is not None:
+        with redirect_stdout(sys.stderr if as_json else stdout):
+            serve_to_group(source, group, settings, on_ready, detach=detach, is_extension=is_extension)
+        return
+    run = ServedRun(settings, detaches=detach)
     with keep_talking("preparing the run") as stop_talking:
-        from geo_diloco.node.addresses.settings import check_can_found
-
         check_can_found(source, settings)  # before the slow imports
-        from geo_diloco.node import run_founder
 
-        raise typer.Exit(run_founder(source, settings, on_ready=on_ready))
+        def on_prepared(info: FounderInfo) -> None:
+            stop_talking()
+            on_ready(info)
+
+        run.serve(source, RunObserver(on_ready=on_prepared))
+    if run.successor is not None:
+        again = f"to rejoin it as a standby, run `geo-diloco start {quote(str(run.folder))}`"
+        say(f"{printable(run.successor)} goes on with the run, and its folder gets the model; {again}", err=as_json)
 
 
 def _warn_if_unreachable(info: FounderInfo) -> None:
@@ -286,11 +301,7 @@ def _as_files(info: FounderInfo) -> FounderInfo:
     return dataclasses.replace(info, invite=str(info.run_dir / "invite.txt"), learner_invite=learner)
 
 
-def _print_json(info: FounderInfo) -> None:
-    say(json.dumps(dataclasses.asdict(info), default=str))
-
-
-def _print_text(info: FounderInfo) -> None:
+def _print_text(info: FounderInfo, *, detach: bool) -> None:
     from geo_diloco.config import is_loopback
     from geo_diloco.runtime.wire.releases import RELAY_SINCE
     from geo_diloco.runtime.wire.urls import is_relayed
@@ -323,7 +334,9 @@ def _print_text(info: FounderInfo) -> None:
         say(f"invite; keep it private, because its holders can become the syncer. It is in {info.run_dir}/invite.txt\n")
     else:
         say("that is the full invite: its holders can become the syncer, so share it only with people you trust\n")
-    say("press Ctrl-C to stop; resume with")
+    if detach:
+        say("this command returns once a standby has a copy of the run, and has taken it over")
+    say("Ctrl-C hands the run over to a standby. Without one, the run waits until you resume it with")
     say(f"  geo-diloco start {folder}")
 
 

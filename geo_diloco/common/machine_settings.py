@@ -23,6 +23,8 @@ STATE = _STATE_HOMES.get(sys.platform, "~/.local/state") + "/geo_diloco"
 
 NO_HOST = "none"
 """As `host`, it opens no port. As `dht_host`, it leaves out the DHT."""
+UNSUPERVISED_VARIABLE = "UNSUPERVISED_GEO_DILOCO"
+"""Makes `join` be its own peer, for a parent that kills or measures it. Releases refuse unknown `GEO_DILOCO_` names."""
 
 Unit = Literal["size", "limit", "duration", "rate", "amount"]
 _Arguments = ParamSpec("_Arguments")

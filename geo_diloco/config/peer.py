@@ -29,11 +29,9 @@ from geo_diloco.system.local_socket import socket_name
 ENVIRONMENT_PREFIX = "GEO_DILOCO_"
 CONFIG_FILE_VARIABLE = "GEO_DILOCO_CONFIG"
 """The environment variable that names a TOML file of settings, as `--config` does."""
-SIDECAR_VARIABLE = "GEO_DILOCO_SIDECAR"
-"""A learner sets this environment variable for the standby that it starts."""
 _NOT_SETTINGS = (
     CONFIG_FILE_VARIABLE,
-    SIDECAR_VARIABLE,
+    "GEO_DILOCO_SIDECAR",  # a learner of an earlier release sets it for its standby
     "GEO_DILOCO_INVITE",
     "GEO_DILOCO_HIDE_INVITE",
     "GEO_DILOCO_BOOTSTRAP_JOIN",

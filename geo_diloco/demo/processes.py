@@ -8,7 +8,6 @@ has a time limit, and no child outlives `Children.close`.
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import json
 import os
 import signal
@@ -21,14 +20,15 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from geo_diloco.common.machine_settings import UNSUPERVISED_VARIABLE
 from geo_diloco.errors import GeoDilocoError
+from geo_diloco.system.processes import end_with_parent
 
 PROGRAM = (sys.executable, "-P", "-m", "geo_diloco")
 READY_S = 120.0
 """Time limit for a child to start. On a busy machine, five processes need tens of seconds to import torch."""
 _TAIL_BYTES = 8192
 _POLL_S = 0.1
-_PR_SET_PDEATHSIG = 1
 
 
 class LoggedFailure(GeoDilocoError):
@@ -107,7 +107,6 @@ class Children:
         self._environment = child_environment(os.environ) | {"GEO_DILOCO_HIDE_INVITE": "true"}
         for name, value in {"keep_history": "true", **(settings or {})}.items():
             self._environment[f"GEO_DILOCO_{name.upper()}"] = value
-        self._before_exec = _ends_with_parent()
 
     def __enter__(self) -> Children:
         return self
@@ -141,7 +140,7 @@ class Children:
                 env=self._environment if environment is None else environment,
                 cwd=cwd,
                 start_new_session=True,
-                preexec_fn=self._before_exec,
+                preexec_fn=end_with_parent if sys.platform == "linux" else None,
             )
         child = Child(name=name, log=log, process=process, log_offset=offset, ends_by_itself=ends_by_itself)
         self._running[name] = child
@@ -263,7 +262,7 @@ def describe_status(status: int) -> str:
 
 
 def child_environment(environment: Mapping[str, str]) -> dict[str, str]:
-    """Return a child's environment: one thread per math library, and unbuffered output.
+    """Return a child's environment: one thread per math library, unbuffered output, and no supervisor.
 
     `GEO_DILOCO_*` settings other than the log level are removed, so that they cannot change what is run.
     """
@@ -272,7 +271,7 @@ def child_environment(environment: Mapping[str, str]) -> dict[str, str]:
         for key, value in environment.items()
         if not key.startswith("GEO_DILOCO_") or key == "GEO_DILOCO_LOG_LEVEL"
     }
-    return kept | {"OMP_NUM_THREADS": "1", "MKL_NUM_THREADS": "1", "PYTHONUNBUFFERED": "1"}
+    return kept | {"OMP_NUM_THREADS": "1", "MKL_NUM_THREADS": "1", "PYTHONUNBUFFERED": "1", UNSUPERVISED_VARIABLE: "1"}
 
 
 def _kill_session(child: Child) -> None:
@@ -282,17 +281,3 @@ def _kill_session(child: Child) -> None:
     with contextlib.suppress(ProcessLookupError):
         os.killpg(child.pid, signal.SIGKILL)
     child.process.wait()
-
-
-def _ends_with_parent() -> Callable[[], None] | None:
-    """Return a `preexec_fn` that makes Linux send the child SIGTERM if the parent dies, or None elsewhere.
-
-    Without it, the children of a killed parent exit when the run ends.
-    """
-    if not sys.platform.startswith("linux"):
-        return None
-    try:
-        prctl = ctypes.CDLL(None, use_errno=True).prctl
-    except (OSError, AttributeError):
-        return None
-    return lambda: prctl(_PR_SET_PDEATHSIG, int(signal.SIGTERM), 0, 0, 0)

@@ -1,4 +1,4 @@
-"""A member of 0.13.0 to 0.15.0 that runs on after an upgrade starts each learner and standby by this module's name."""
+"""A member of an earlier release that runs on after an upgrade starts each learner and standby by this module's name."""
 
 import runpy
 

@@ -30,11 +30,9 @@ from geo_diloco.errors import (
     RunDirError,
     UserError,
 )
-from geo_diloco.node.processes.attempts import Attempts, checkpoints_in
 from geo_diloco.groups.client import GroupClient, ask_standbys
 from geo_diloco.groups.folder import SHORT_ID
 from geo_diloco.groups.membership import ABANDONED_S, MemberFolder, OngoingRun
-from geo_diloco.node.processes.process import JoinOrder, LearnerOutcome, PeerProcess
 from geo_diloco.groups.site import TorchrunNode, start_learners
 from geo_diloco.groups.standby import LIMITS, MemberStandby
 from geo_diloco.node.api.sidecar import learner_settings
@@ -43,6 +41,9 @@ from geo_diloco.node.control.channel import MANUAL_PAUSE, MEMBER_ROLE, CommandSe
 from geo_diloco.node.control.commands import send_command
 from geo_diloco.node.control.volunteer import volunteer_limits
 from geo_diloco.node.folder.rundir import RunDir, hold, is_held
+from geo_diloco.node.processes.attempts import Attempts, checkpoints_in
+from geo_diloco.node.processes.process import JoinOrder, LearnerOutcome, PeerProcess
+from geo_diloco.node.processes.supervisor import ProcessSupervisor
 from geo_diloco.runtime.net.client import make_session
 from geo_diloco.runtime.wire.group import DETAIL_CHARACTERS_MAX, FORMAT, Announcement, GroupStage, MemberState
 from geo_diloco.runtime.wire.identity import Identity
@@ -115,7 +116,7 @@ class GroupMember:
         self._hours = Hours.parse(config.hours) if config.hours else None
         self._say = say
         self._said: dict[str, str] = {}
-        self._learner: PeerProcess | None = None
+        self._supervisor = ProcessSupervisor(Attempts(is_job=self._is_job), self.tell)
         self._standby = MemberStandby(membership, self._config, say)
         self._announced: Announcement | None = None
         self._ongoing = membership.ongoing()
@@ -130,13 +131,16 @@ class GroupMember:
         self._disk_checked_at = -DISK_EVERY_S
         self._kept = membership.reported_runs()
         self._run = self._ongoing.announcement.run if self._ongoing else ""
-        self._attempts = Attempts(is_job=self._is_job)
         self._is_done = self._has_seen_end
         """Whether this member has finished or skipped `_run`."""
         self._why_skipped = ""
         self._why_stopping = ""
         self.is_paused = False
         self.is_leaving = False
+
+    @property
+    def _learner(self) -> PeerProcess | None:
+        return self._supervisor.process
 
     @property
     def is_busy(self) -> bool:
@@ -180,13 +184,13 @@ class GroupMember:
         }
 
     def _state(self) -> tuple[MemberState, str]:
-        restart = "its learner has failed, and starts again" if self._attempts.failures else ""
+        restart = "its learner has failed, and starts again" if self._supervisor.attempts.failures else ""
         if self._learner is not None and self._learner.run and not self._why_skipped:
             state = self._learner.state
             return state, restart if state == MemberState.LOADING else ""
         if why := self._why_resting():
             return MemberState.RESTING, why
-        if self._attempts.failures and self._is_in_run and not self._why_skipped:
+        if self._supervisor.attempts.failures and self._is_in_run and not self._why_skipped:
             return MemberState.LOADING, restart
         return MemberState.SKIPPED if self._why_skipped else MemberState.IDLE, self._why_skipped
 
@@ -269,10 +273,8 @@ class GroupMember:
             self._announced = None
         if silent_s > ABANDONED_S:
             self._set_ongoing(None)
-        if self._learner is not None and (outcome := self._learner.poll()) is not None:
-            learner = self._learner
-            self._learner = None
-            self._take_outcome(learner, outcome)
+        if ended := self._supervisor.take_ended():
+            self._take_outcome(*ended)
         self._standby.poll(self._run)
         announced = self._announced
         if announced is not None and announced.run not in ("", self._run):
@@ -313,8 +315,7 @@ class GroupMember:
 
     def close(self) -> None:
         try:
-            if self._learner is not None:
-                self._learner.close()
+            self._supervisor.close()
         finally:
             self._standby.close()
 
@@ -332,7 +333,7 @@ class GroupMember:
                 self._skip("it needs a newer release of geo-diloco on this machine")
 
     def _try_again(self) -> None:
-        self._attempts = Attempts(is_job=self._is_job)
+        self._supervisor.attempts = Attempts(is_job=self._is_job)
         self._has_finished = False
         self._is_done = False
         self._why_skipped = ""
@@ -352,7 +353,9 @@ class GroupMember:
         if announced is None:
             return "nobody of the run answers, so check this machine's connection"
         if announced.stage == GroupStage.PREPARING:
-            return "" if self._learner is not None or not self._attempts.failures else "its learner has failed"
+            return (
+                "" if self._learner is not None or not self._supervisor.attempts.failures else "its learner has failed"
+            )
         return "" if announced.stage in _HAS_RUN and not self._is_done else "the owner has stopped the run"
 
     def _stop_learner(self, why: str) -> None:
@@ -366,17 +369,15 @@ class GroupMember:
             return
         assert announced is not None
         config = self._learner_config(announced)
-        if self._learner is None:
-            if not self._attempts.is_due:
-                return
-            self._learner = start_learners(config, self._say, self._node)
-        learner = self._learner
+        learner = self._supervisor.keep_running(lambda: start_learners(config, self._say, self._node))
+        if learner is None:
+            return
         if learner.config != config:
             self._stop_learner("its share of this machine's limits has changed")
         if announced.stage not in _HAS_RUN or learner.is_leaving:
             return
         folder = self._membership.run_folder(self._run)
-        if not learner.run and not is_held(folder):  # the learner of a member that was killed may still be leaving
+        if learner.can_join(folder):
             order = JoinOrder(
                 invite=announced.invite,
                 run_dir=folder,
@@ -424,10 +425,10 @@ class GroupMember:
             if self._learner is None or not self._learner.is_leaving:  # it may need the standby for its last work
                 standby.leave()
             return
-        standby.prepare()
+        can_join = standby.prepare(self._run)
         is_downloading = self._learner is not None and not self._learner.is_ready and self._run not in self._kept
         # After the download, the standby links to the learner's files.
-        if announced.standby_invite and standby.can_join(self._run) and not is_downloading:
+        if announced.standby_invite and can_join and not is_downloading:
             config = self._config.model_copy(update={"max_disk": self._disk_share(self._config, announced)})
             standby.join(announced, config, has_default_limit=not self._given.max_disk)
 
@@ -446,7 +447,7 @@ class GroupMember:
         has_ended = self._announced is not None and self._announced.stage == GroupStage.FINISHED
         if not learner.run:
             if outcome.failure is not None:
-                self._take_failure(outcome.failure)
+                self._take_failure(learner, outcome.failure)
         elif outcome.is_finished or has_ended:
             self._finish()
             sequel = "" if self._exits_with_run else "; waiting for the next run"
@@ -458,7 +459,7 @@ class GroupMember:
         elif outcome.failure is None and not self._is_job:
             self._skip("its learner was told to leave")
         else:
-            self._take_failure(outcome.failure or GeoDilocoError("a signal has stopped its learner"))
+            self._take_failure(learner, outcome.failure or GeoDilocoError("a signal has stopped its learner"))
 
     def _finish(self) -> None:
         self._has_finished = True
@@ -467,14 +468,11 @@ class GroupMember:
             self._set_ongoing(self._ongoing.model_copy(update={"has_seen_end": True}))
         self._remove_files()
 
-    def _take_failure(self, failure: GeoDilocoError) -> None:
-        wait_s = self._attempts.fail(failure, self._membership.run_folder(self._run))
-        if wait_s is None:
+    def _take_failure(self, learner: PeerProcess, failure: GeoDilocoError) -> None:
+        if not self._supervisor.retry(learner, failure):
             self._skip(_reason_for_owner(failure), failure)
-            return
-        if isinstance(failure, UserError | ExcludedError) or self._attempts.failures >= ATTEMPTS:
+        elif isinstance(failure, UserError | ExcludedError) or self._supervisor.attempts.failures >= ATTEMPTS:
             self._why_skipped = f"{_reason_for_owner(failure)}; it keeps trying while the run lasts"
-        self.tell(f"{failure} ({failure.code}); trying again in {wait_s:.0f} s")
 
     def _skip(self, why: str, failure: GeoDilocoError | None = None) -> None:
         """The owner is told `why`. The failure's message stays on this machine."""
@@ -565,11 +563,13 @@ def serve_group(
             folder.record_socket(server.path)
         stack.enter_context(closing(member))
         if at_login:
-            entry = membership.start_at_login(config)
+            entry = membership.login.add(
+                membership.invite.to_string(), config.model_copy(update={"run_dir": folder.root})
+            )
             say(f"this member now starts at every login, until `geo-diloco group leave`; see {entry}")
         name = member_name(config)
         who = f"{name} ({device}, id {member_id})"
-        say(f"{who} is waiting for runs of {membership.invite.name}; leave it running, or press Ctrl-C")
+        say(f"{who} is waiting for runs of {membership.invite.name}; leave it running. Ctrl-C stops only this machine")
         description = {"name": name, "device": device[:100], "has_gpu": has_gpu, "has_address": config.can_serve}
         is_member = asyncio.run(_follow(member, membership, **description))
         if not is_member:

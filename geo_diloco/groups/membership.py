@@ -8,21 +8,20 @@ from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-import tomli_w
 from pydantic import BaseModel
 
-from geo_diloco.config import PeerConfig, default_root, state_root
+from geo_diloco.config import default_root, state_root
 from geo_diloco.errors import ConfigError, InviteError, RemoteProtocolError
 from geo_diloco.manifest import RunId
 from geo_diloco.node.folder.bases import BASES_FOLDER, prune_bases
 from geo_diloco.node.folder.rundir import STANDBY_FOLDER, RunDir, disk_failures
+from geo_diloco.node.processes.login import LoginEntry
 from geo_diloco.runtime.discovery.contacts import Contacts, read_contacts, write_contacts
 from geo_diloco.runtime.storage.disk import atomic_write, free_bytes, used_bytes
 from geo_diloco.runtime.wire.group import AWAITED_MAX, STANDBYS_MAX, Announcement, GroupInvite
 from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.invite import CONTACTS_MAX, Invite
 from geo_diloco.runtime.wire.urls import at_relays, relay_endpoints
-from geo_diloco.system import autostart
 
 BASES_BYTES = 50_000_000_000
 """Without `--max-disk`, bases and a run's files take at most this much, and half of the space that is free for them."""
@@ -49,7 +48,6 @@ class MemberFolder:
         self.invite = invite
         self.root = (root or state_root() / "memberships" / invite.group[:16]).absolute()
         self._key = self.root / "group-member.key"
-        self._settings = self.root / "group-settings.toml"
         self._ongoing = self.root / "group-ongoing.json"
         self._contacts = self.root / "group-contacts.json"
         self.told_contacts: tuple[str, ...] = ()
@@ -58,7 +56,8 @@ class MemberFolder:
             self.told_contacts = read_contacts(self._contacts).addresses[:CONTACTS_MAX]
         self.awaited: Collection[str] | None = None
         """The runs whose standby's state must be kept. Until the owner has said, that is all of them."""
-        self._login_name = f"geo-diloco-{invite.name}-{invite.group[:8]}"
+        login_name = f"geo-diloco-{invite.name}-{invite.group[:8]}"
+        self.login = LoginEntry(login_name, self.root / _INVITE_FILE, self.root / "group-settings.toml")
 
     @classmethod
     def existing(cls, wanted: str | None) -> MemberFolder:
@@ -121,30 +120,18 @@ class MemberFolder:
     def identity(self) -> Identity:
         return Identity.load_or_create(self._key, repair="remove it to become a new member")
 
-    def start_at_login(self, config: PeerConfig) -> Path:
-        """Have the system repeat this `join` at every login, and return the file that says so."""
-        settings = config.model_dump(mode="json", exclude_unset=True, exclude_none=True) | {"run_dir": str(self.root)}
-        arguments = ["-P", "-m", "geo_diloco", "join", str(self.root / _INVITE_FILE), "--config", str(self._settings)]
-        try:
-            atomic_write(self._settings, tomli_w.dumps(settings).encode())
-            return autostart.add(self._login_name, arguments)
-        except OSError as exc:
-            problem = f"--at-login: {exc.filename}: {exc.strerror or exc}"
-            raise ConfigError(problem, remedy="make that folder writable") from exc
-
     def end(self, *, keep: Collection[str] = ()) -> None:
         """Delete what the membership has stored, and do not start at login any more.
 
         The standby's state of the runs in `keep` stays, with the key and the invite that a return needs.
         """
         with disk_failures(self.root):
-            if self._settings.exists():
-                autostart.remove(self._login_name)
+            self.login.remove(keeps_invite=True)
             self.awaited = keep
             self.remove_runs()
             shutil.rmtree(self.root / BASES_FOLDER, ignore_errors=True)
             for_return = () if keep else (self._contacts, self._key, self.root / _INVITE_FILE)
-            for path in (self._settings, self._ongoing, *for_return):
+            for path in (self._ongoing, *for_return):
                 path.unlink(missing_ok=True)
 
     def run_folder(self, run: str) -> Path:

@@ -9,7 +9,6 @@ import secrets
 import signal
 import threading
 import time
-from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import asdict, dataclass, replace
@@ -21,12 +20,13 @@ from geo_diloco.config import PeerConfig, peer_config_from
 from geo_diloco.config.peer import LIMIT_MIN
 from geo_diloco.config.quantities import RATE_MIN
 from geo_diloco.errors import ConfigError, GeoDilocoError, RankError
-from geo_diloco.node.processes.attempts import Attempts
 from geo_diloco.groups.membership import MemberFolder
-from geo_diloco.node.processes.process import LEAVE_S, JoinOrder, LearnerOutcome, PeerProcess, failure_from
 from geo_diloco.node.api.signals import StopSignals
 from geo_diloco.node.control.volunteer import volunteer_limits
 from geo_diloco.node.folder.rundir import RunDir, is_held, wait_until_free
+from geo_diloco.node.processes.attempts import Attempts
+from geo_diloco.node.processes.process import LEAVE_S, JoinOrder, LearnerOutcome, PeerProcess, failure_from
+from geo_diloco.node.processes.supervisor import ProcessSupervisor
 from geo_diloco.runtime.storage.disk import used_bytes
 
 if TYPE_CHECKING:
@@ -51,20 +51,18 @@ class GpuLearners(PeerProcess):
         self._on_output = on_output
         self._order: JoinOrder | None = None
         self._has_joined = False
-        self._others: list[PeerProcess] | None = None
-        self._other_tokens = 0
-        self._attempts: dict[str, Attempts] = defaultdict(Attempts)
-        """Those of the further GPUs that have failed. Nobody waits for these to be ready."""
-        self._failed: list[PeerConfig] = []
-        """The settings of the learners that wait for their next attempt."""
+        self._others: dict[str, ProcessSupervisor] = {}
+        """By device."""
 
     @property
     def is_ready(self) -> bool:
-        awaited = [each for each in self._others or () if each.config.device not in self._attempts]
-        return super().is_ready and all(each.is_ready for each in awaited)
+        """Nobody waits for a further GPU that has failed."""
+        awaited = [each.process for each in self._others.values() if not each.attempts.failures]
+        return super().is_ready and all(each.is_ready for each in awaited if each)
 
     def join(self, run: str, order: JoinOrder) -> None:
         self.run = run
+        self.folder = order.run_dir
         self._order = order
         if self._gpus is not None and not self.is_leaving:
             self._steer(self._gpus)
@@ -74,12 +72,12 @@ class GpuLearners(PeerProcess):
             super().begin()
 
     def leave(self) -> None:
-        for each in self._others or ():
+        for each in self._others.values():
             each.leave()
         super().leave()
 
     def kill(self) -> None:
-        for each in self._others or ():
+        for each in self._others.values():
             each.kill()
         super().kill()
 
@@ -88,57 +86,43 @@ class GpuLearners(PeerProcess):
         outcome = super().poll()
         if outcome is None and self._gpus is not None and not self.is_leaving:
             self._steer(self._gpus)
-        for each in list(self._others or ()):
+        for device, each in self._others.items():
             if outcome is not None:
                 each.leave()
-            if (ended := each.poll()) is not None:
-                self._drop(each, ended)
-        if outcome is None or self._others:
+            is_wanted = each.process is not None and not each.process.is_leaving
+            if (ended := each.poll()) and ended.failure and is_wanted:
+                self._on_output(f"{device} does not train in this run: {ended.failure}")
+        if outcome is None or any(each.process for each in self._others.values()):
             return None
-        return replace(outcome, tokens=outcome.tokens + self._other_tokens)
+        other_tokens = sum(each.outcome.tokens for each in self._others.values() if each.outcome)
+        return replace(outcome, tokens=outcome.tokens + other_tokens)
 
     def _steer(self, gpus: list[str]) -> None:
-        if self._others is None:
-            configs = [self.config.model_copy(update={"device": each, "metrics": ""}) for each in gpus[1:]]
-            self._others = [PeerProcess(each, self._on_output) for each in configs]
-        if self._order is None:
-            return
+        others = [each for each in map(self._keep_running, gpus[1:]) if each]
         order = self._order
-        for config in [each for each in self._failed if self._attempts[each.device].is_due]:
-            self._failed.remove(config)
-            self._others.append(PeerProcess(config, self._on_output))
+        if order is None or self.folder is None:
+            return
         if not self._has_joined:
             self._has_joined = True
             shares = _shares(self.config, order, len(gpus), linked_bytes=order.base_bytes)
             device = {"device": gpus[0]} if gpus else {}
             super().join(self.run, replace(order, settings=order.settings | shares | device))
-        for each in self._others if super().is_ready else ():
+        for each in others if super().is_ready else ():
             if not each.run:
-                linked_bytes = min(order.base_bytes, used_bytes(RunDir(order.run_dir).assets))  # the owner may lie
+                linked_bytes = min(order.base_bytes, used_bytes(RunDir(self.folder).assets))  # the owner may lie
                 settings = order.settings | _shares(self.config, order, len(gpus), linked_bytes=linked_bytes)
-                folder = _card_folder(order, each.config.device)
+                folder = self.folder / each.config.device.replace(":", "-")
                 each.join(self.run, replace(order, run_dir=folder, keeps_bases=False, settings=settings))
             if self.has_begun:
                 each.begin()
 
-    def _drop(self, learner: PeerProcess, outcome: LearnerOutcome) -> None:
-        assert self._others is not None
-        self._others.remove(learner)
-        self._other_tokens += outcome.tokens
-        if outcome.failure is None or learner.is_leaving:
-            return
-        device = learner.config.device
-        order = self._order
-        wait_s = self._attempts[device].fail(outcome.failure, _card_folder(order, device)) if order else 0.0
-        if wait_s is None:
-            self._on_output(f"{device} does not train in this run: {outcome.failure}")
-        else:
-            self._failed.append(learner.config)
-            self._on_output(f"{device}: {outcome.failure}; trying again in {wait_s:.0f} s")
-
-
-def _card_folder(order: JoinOrder, device: str) -> Path:
-    return order.run_dir / device.replace(":", "-")
+    def _keep_running(self, device: str) -> PeerProcess | None:
+        if device not in self._others:
+            self._others[device] = ProcessSupervisor(Attempts(), lambda text: self._on_output(f"{device}: {text}"))
+        own = {"device": device, "metrics": ""}
+        return self._others[device].keep_running(
+            lambda: PeerProcess(self.config.model_copy(update=own), self._on_output)
+        )
 
 
 def _shares(config: PeerConfig, order: JoinOrder, count: int, *, linked_bytes: int) -> dict[str, int]:

@@ -6,8 +6,8 @@ import time
 from collections.abc import Callable
 
 from geo_diloco.config import PeerConfig, peer_config_from
-from geo_diloco.config.listen import offset_port
 from geo_diloco.errors import (
+    BackupError,
     BlobError,
     ConfigError,
     ConsentError,
@@ -20,16 +20,16 @@ from geo_diloco.errors import (
     RunDirError,
 )
 from geo_diloco.groups.membership import KEPT_DAYS, MemberFolder
-from geo_diloco.node.processes.process import JoinOrder, LearnerOutcome, PeerProcess
 from geo_diloco.node.api.sidecar import STANDBY_PERCENT, standby_settings
-from geo_diloco.node.folder.rundir import is_held
+from geo_diloco.node.processes.attempts import Attempts
+from geo_diloco.node.processes.process import JoinOrder, LearnerOutcome, PeerProcess
+from geo_diloco.node.processes.supervisor import ProcessSupervisor
 from geo_diloco.runtime.wire.group import Announcement, StandbyState
 
 ATTEMPTS = 3
 """How often it may fail in one run, before the owner is told. It is then given up, unless its run is awaited."""
-RETRY_S = 10.0
-"""The wait before the next attempt for an awaited run. It doubles with each failure."""
 RETRY_MAX_S = 80.0
+"""The owner may be waiting for its model."""
 LIMITS = ("max_memory", "max_disk", "max_up", "max_down")
 """Those that a member's learners and standby share."""
 _OBSTACLES: dict[type, tuple[str, str]] = {
@@ -48,12 +48,18 @@ _OBSTACLES: dict[type, tuple[str, str]] = {
     ConsentError: ("it has no copy of a corpus that the run does not serve", "join again with --data-dir"),
     RunDirError: ("its folder is full, damaged or not writable", "free some space, or see its terminal"),
     BlobError: ("its disk is full or has failed", "free some space, or see its terminal"),
+    BackupError: ("it can't use its --backup location", "repair that, or join again without --backup"),
     ModelError: ("it can't build the model", "install the owner's version of transformers"),
     LayoutError: ("the model has other tensors there", "install the owner's version of transformers"),
     RefusedError: ("the run refused it, or needs a newer release", "upgrade geo-diloco, or see its terminal"),
     GeoDilocoError: ("its standby stopped, or was killed for lack of memory", "free some, or see its terminal"),
 }
 """All that the owner learns of a failure, by its type: the cause, and what the member's user can do."""
+
+
+class _StandbyAttempts(Attempts):
+    def _is_final(self, failure: GeoDilocoError) -> bool:
+        return False  # `MemberStandby.can_serve` decides
 
 
 class MemberStandby:
@@ -63,12 +69,9 @@ class MemberStandby:
         self._membership = membership
         self._config = config
         self._say = say
-        self._process: PeerProcess | None = None
-        self._failures = 0
+        self._supervisor = ProcessSupervisor(_StandbyAttempts(wait_max_s=RETRY_MAX_S), self._say_stopped)
         self._obstacle = ""
         """Why it has failed too often. A start that succeeds clears it."""
-        self._retry_s = 0.0
-        self._retry_at = 0.0
         self._was_complete = False
         self._relays = ""
         """The group's relays that the process was last given. Empty if this machine has an address of its own."""
@@ -76,6 +79,10 @@ class MemberStandby:
         """The run whose model the user was told of."""
         self.completed_at = 0.0
         """When the process completed its run, on the monotonic clock."""
+
+    @property
+    def _process(self) -> PeerProcess | None:
+        return self._supervisor.process
 
     @property
     def is_busy(self) -> bool:
@@ -112,10 +119,8 @@ class MemberStandby:
         return announced.is_trusted and has_address and not (self.refusal or has_given_up)
 
     def forget_failures(self) -> None:
-        self._failures = 0
+        self._supervisor.attempts = _StandbyAttempts(wait_max_s=RETRY_MAX_S)
         self._obstacle = ""
-        self._retry_s = 0.0
-        self._retry_at = 0.0
 
     def poll(self, run: str) -> None:
         """Look at the process. `run` is the member's, which a prepared process does not know yet."""
@@ -128,30 +133,22 @@ class MemberStandby:
             self._was_complete = process.is_complete
             self.completed_at = time.monotonic()
             self._membership.mark_complete(process.run, is_complete=process.is_complete)
-        if (outcome := process.poll()) is not None:
-            self._process = None
+        if ended := self._supervisor.take_ended():
             self._was_complete = False
-            self._take_outcome(process, outcome, run)
+            self._take_outcome(*ended, run)
 
-    def prepare(self) -> None:
-        """Have the libraries imported, unless it is too early for another attempt."""
-        if self._process is None and time.monotonic() >= self._retry_at:
-            self._process = PeerProcess(PeerConfig(), self._say, role="standby")
-
-    def can_join(self, run: str) -> bool:
-        """Return whether a prepared process waits for its run."""
-        process = self._process
-        is_waiting = process is not None and not (process.run or process.is_leaving)
-        return is_waiting and not is_held(self._membership.standby_folder(run))  # a killed member's may be leaving
+    def prepare(self, run: str) -> bool:
+        """Have the libraries imported, unless it is too early for another attempt. Return whether it can join."""
+        process = self._supervisor.keep_running(lambda: PeerProcess(PeerConfig(), self._say, role="standby"))
+        return process is not None and process.can_join(self._membership.standby_folder(run))
 
     def join(self, announced: Announcement, config: PeerConfig, *, has_default_limit: bool) -> None:
         """Have the prepared process join. `config` has the limits for the member's whole run."""
         process = self._process
         assert process is not None
         folder = self._membership.standby_folder(announced.run)
-        no_limits = dict.fromkeys((*LIMITS, "quota"), 0)  # its folder remembers those of an earlier `join`
-        settings = no_limits | standby_settings(config)
-        settings["metrics"] = offset_port(config.metrics, 1) or "none"
+        unset = dict.fromkeys((*LIMITS, "quota", "backup"), "none")  # its folder remembers those of an earlier `join`
+        settings = unset | standby_settings(config)
         if not config.can_serve:
             settings["relay"] = self._relays = announced.relays or announced.relay
         settings = {"host": "0.0.0.0" if config.announce else "127.0.0.1"} | settings
@@ -175,37 +172,31 @@ class MemberStandby:
             self._process.use_relays(relays)
 
     def leave(self) -> None:
-        if self._process is not None:
-            self._process.leave()
+        self._supervisor.leave()
 
     def close(self) -> None:
-        if self._process is not None:
-            self._process.close()
+        self._supervisor.close()
 
     def _take_outcome(self, process: PeerProcess, outcome: LearnerOutcome, run: str) -> None:
         if outcome.failure is not None or not process.is_leaving:
             failure = outcome.failure or GeoDilocoError("it was told to leave")
-            self._take_failure(failure, is_awaited=self._membership.is_awaited(run))
+            self._take_failure(process, failure, is_awaited=self._membership.is_awaited(run))
         elif outcome.is_finished and self._membership.is_awaited(process.run):
             self.waiting_result = process.run
             self._say(f"the model waits here for its owner, for up to {KEPT_DAYS} days")
 
-    def _take_failure(self, failure: GeoDilocoError, *, is_awaited: bool) -> None:
-        self._failures += 1
+    def _take_failure(self, process: PeerProcess, failure: GeoDilocoError, *, is_awaited: bool) -> None:
         has_limit = bool(self._config.max_memory or self._config.max_disk)
-        may_be_limit = has_limit and isinstance(failure, ResourceError | DiskShortageError)
-        share = f" (the standby gets {STANDBY_PERCENT}% of each limit)" if may_be_limit else ""
-        stopped = f"the standby has stopped: {failure}{share}"
-        if self._failures < ATTEMPTS:
-            self._say(f"{stopped}; trying again")
-            return
-        self._retry_s = min(RETRY_MAX_S, max(RETRY_S, 2 * self._retry_s))
-        self._retry_at = time.monotonic() + self._retry_s
-        cause, remedy = next(_OBSTACLES[each] for each in type(failure).__mro__ if each in _OBSTACLES)
-        sequel = "it keeps trying" if is_awaited else "it tries again when its `join` is restarted"
-        self._obstacle = f"could not stand by: {cause} ({failure.code}); its user must {remedy}; {sequel}"
-        if is_awaited:
-            remark = f"the run's work stays here for its owner; trying again in {self._retry_s:.0f} s"
-        else:
-            remark = "this machine can't take over this run until you join again"
-        self._say(f"{stopped}; {remark}")
+        if has_limit and isinstance(failure, ResourceError):
+            failure = type(failure)(f"{failure} (the standby gets {STANDBY_PERCENT}% of each limit)")
+        if self._supervisor.attempts.failures + 1 >= ATTEMPTS:
+            cause, remedy = next(_OBSTACLES[each] for each in type(failure).__mro__ if each in _OBSTACLES)
+            sequel = "it keeps trying" if is_awaited else "it tries again when its `join` is restarted"
+            self._obstacle = f"could not stand by: {cause} ({failure.code}); its user must {remedy}; {sequel}"
+            if not is_awaited:
+                self._say_stopped(f"{failure}; this machine can't take over this run until you join again")
+                return
+        self._supervisor.retry(process, failure)
+
+    def _say_stopped(self, text: str) -> None:
+        self._say(f"the standby has stopped: {text}")

@@ -13,9 +13,10 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from geo_diloco.node.api.founder import Founder
-    from geo_diloco.node.api.launch import found, join, run_follower, run_founder, run_standby
+    from geo_diloco.node.api.launch import found, join, run_follower, run_standby
     from geo_diloco.node.api.peer import Peer
     from geo_diloco.node.startup.found import FounderInfo
+    from geo_diloco.serving.run import run_founder
     from geo_diloco.tools.admin.amend import amend
     from geo_diloco.tools.admin.export import export
     from geo_diloco.tools.admin.extend import extend
@@ -67,7 +68,7 @@ _HOMES = {
     "restore": "tools.admin.restore",
     "rollback": "tools.admin.rollback",
     "run_follower": "node.api.launch",
-    "run_founder": "node.api.launch",
+    "run_founder": "serving.run",
     "run_standby": "node.api.launch",
 }
 

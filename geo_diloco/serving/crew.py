@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 from geo_diloco.config import PeerConfig
@@ -14,20 +15,22 @@ from geo_diloco.errors import DirectoryError, RemoteProtocolError
 from geo_diloco.groups.folder import MemberRecord, MemberSighting, RunCopy, why_no_standby
 from geo_diloco.groups.host import GroupHost
 from geo_diloco.groups.member import member_name
-from geo_diloco.node.processes.process import JoinOrder, LearnerOutcome
 from geo_diloco.groups.rights import INVITE_PREFIXES, invite_stem, revoke_lost_rights, rights_of
-from geo_diloco.serving.progress import MachineProgress
 from geo_diloco.groups.site import GpuLearners
 from geo_diloco.manifest import RunManifest
 from geo_diloco.monitoring.problems import silent_learners
 from geo_diloco.node.folder.credentials import LEARNER_INVITE_NAME
-from geo_diloco.node.folder.rundir import RunDir, is_held
+from geo_diloco.node.folder.rundir import RunDir
+from geo_diloco.node.processes.attempts import CrashAttempts
+from geo_diloco.node.processes.process import JoinOrder
+from geo_diloco.node.processes.supervisor import ProcessSupervisor
 from geo_diloco.protocol.access import AccessRole
 from geo_diloco.runtime.discovery.contacts import Contacts, read_contacts, write_contacts
 from geo_diloco.runtime.wire.group import BASES_MAX, GroupStage, MemberState
 from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.runtime.wire.status import LearnerInfo, RunStatus
 from geo_diloco.runtime.wire.urls import is_address
+from geo_diloco.serving.progress import MachineProgress
 
 LEARNER_FOLDER = "peer-1"
 """Inside the founder's folder, where `join` would put it too."""
@@ -43,34 +46,38 @@ class OwnLearner:
     """This machine's learner. It loads its libraries while the run is being prepared."""
 
     def __init__(self, config: PeerConfig, on_output: Callable[[str], None]) -> None:
-        self.outcome: LearnerOutcome | None = None
+        self.supervisor = ProcessSupervisor(CrashAttempts(), on_output)
         self.why_idle = ""
         """Why it has not been asked to join."""
         self._name = member_name(config)
         self._device = ""
-        self._process = GpuLearners(config.model_copy(update={"elector": False}), on_output)
+        self._start = partial(GpuLearners, config.model_copy(update={"elector": False}), on_output)
+        self.supervisor.keep_running(self._start)
 
     @property
     def state(self) -> MemberState:
-        if self.outcome is not None:
-            return MemberState.SKIPPED if self.outcome.failure else MemberState.IDLE
-        return MemberState.RESTING if self.why_idle else self._process.state
+        if (outcome := self.supervisor.outcome) is not None:
+            return MemberState.SKIPPED if outcome.failure else MemberState.IDLE
+        if self.why_idle:
+            return MemberState.RESTING
+        return self.supervisor.process.state if self.supervisor.process else MemberState.LOADING
 
     def follow(self, run: str, invite: str, founder_folder: Path) -> None:
-        process = self._process
         folder = founder_folder / LEARNER_FOLDER
-        self.outcome = self.outcome or process.poll()
-        if not (process.run or self.why_idle or is_held(folder)):  # that of a killed command may still be leaving
+        self.supervisor.poll()
+        process = self.supervisor.keep_running(self._start)
+        if process is not None and not self.why_idle and process.can_join(folder):
             process.join(run, JoinOrder(invite=direct_invite(invite), run_dir=folder))
 
     def begin(self) -> None:
-        self._process.begin()
+        if self.supervisor.process is not None:
+            self.supervisor.process.begin()
 
     def progress(self, status: RunStatus) -> MachineProgress:
         peers = {each.peer for each in status.access.peers if each.name == LEARNER_INVITE_NAME} if status.access else ()
         prefix = f"{self._name} ("
         own = [each for each in status.learners if each.peer in peers and each.host.startswith(prefix)]
-        failure = self.outcome and self.outcome.failure
+        failure = self.supervisor.outcome and self.supervisor.outcome.failure
         if own:
             device = own[0].host.removeprefix(prefix).rpartition(")")[0]
             self._device = f"{count} x {device}" if (count := sum(each.connected for each in own)) > 1 else device
@@ -83,15 +90,6 @@ class OwnLearner:
             tokens_per_s=sum(each.tokens_per_s for each in own),
         )
         return _with_rest(row, own, status)
-
-    def leave(self) -> None:
-        self._process.leave()
-
-    def close(self) -> None:
-        self._process.close()
-
-    def kill(self) -> None:
-        self._process.kill()
 
 
 class GroupCrew:

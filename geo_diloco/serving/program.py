@@ -1,8 +1,13 @@
-"""The program that takes part in one run for a member, or for `finetune`. Its memory returns when it ends.
+"""The program that takes part in one run for a supervisor. Its memory returns when it ends.
 
 Its standard input has a line of settings, then a line with the invite, and then one that lets training begin. The end
-of that input makes it leave. It answers with lines of JSON, which `process.py` reads. It is a learner, unless its
-argument is `standby`, or `describe`, with which it only reports its device. A standby's further lines name new relays.
+of that input makes it leave. It answers with lines of JSON, which `node/processes/process.py` reads. It is the learner
+of a member or of `finetune`, unless it has one of these arguments:
+
+- `standby`: a member's standby. Its further lines name new relays.
+- `sidecar`: the standby beside a single run's learner.
+- `describe`: it only reports its device.
+- `supervised`: the peer of a single run's `join`. It obeys signals, and the end of its input kills it.
 """
 
 from __future__ import annotations
@@ -16,6 +21,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO
@@ -27,19 +33,24 @@ from geo_diloco.config import PeerConfig, peer_config_from
 from geo_diloco.errors import DiskShortageError, GeoDilocoError, RunOverError
 from geo_diloco.groups.consent import check_is_built_in
 from geo_diloco.manifest import RunManifest
+from geo_diloco.node.processes.process import KILL_SIGNAL
 from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.system import use_utf8_output
+from geo_diloco.system.processes import end_with_parent
 
 if TYPE_CHECKING:
     from geo_diloco.node import Peer
 
 Report = Callable[..., None]
+TakePart = Callable[[Invite, PeerConfig, bool], object]
+"""Gets whether to train, too."""
 POLL_S = 0.05
 STEPPED_S = 5.0
 """How often a learner reports that it still takes steps."""
 
 
-def main() -> None:
+def main(take_part: TakePart | None = None) -> None:
+    """`take_part` is given with `supervised`."""
     orders, events = _take_standard_streams()
 
     def report(event: str, **fields: object) -> None:
@@ -49,16 +60,21 @@ def main() -> None:
             return  # the parent is gone, and the end of the input makes this process leave
 
     signal.signal(signal.SIGTERM, lambda *_: os._exit(0))
+    role = "".join(sys.argv[1:])
     own_collector()
     config = peer_config_from(json.loads(orders.readline() or b"{}"))
     try:
-        if sys.argv[1:] == ["describe"]:
+        if take_part is not None:
+            _obey_join(config, orders, report, take_part)
+        elif role == "describe":
             _describe(config, report)
-        elif sys.argv[1:] == ["standby"]:
-            _stand_by(config, orders, report)
+        elif role in ("standby", "sidecar"):
+            _stand_by(config, orders, report, is_sidecar=role == "sidecar")
         else:
             _train(config, orders, report)
-    except RunOverError:
+    except RunOverError as error:
+        if take_part is not None:
+            print(errors.error_text(error), file=sys.stderr)
         report("ended", is_finished=True)
     except GeoDilocoError as error:
         kind = next(each for each in type(error).__mro__ if each.__module__ == errors.__name__)
@@ -74,6 +90,27 @@ def _take_standard_streams() -> tuple[BinaryIO, BinaryIO]:
     os.dup2(2, 1)
     use_utf8_output()
     return orders, events
+
+
+def _obey_join(config: PeerConfig, orders: BinaryIO, report: Report, take_part: TakePart) -> None:
+    """Tell the supervisor what a restart must keep, and when an end is no crash."""
+    from geo_diloco.node.control.channel import MANUAL_PAUSE
+    from geo_diloco.node.control.supervisor import PeerSupervisor
+
+    end_with_parent(KILL_SIGNAL)
+    order = json.loads(orders.readline())
+    threading.Thread(target=lambda: (orders.read(), os._exit(1)), name="orders", daemon=True).start()
+
+    def observe(supervisor: PeerSupervisor) -> None:
+        if order.pop("is_paused", False):
+            supervisor.control.pause(MANUAL_PAUSE)
+        state = supervisor.state()
+        is_leaving = supervisor.control.leave_reason is not None
+        report("state", folder=state.run_dir, is_paused=MANUAL_PAUSE in state.pause_reasons, is_leaving=is_leaving)
+
+    PeerSupervisor.observers.append(observe)
+    take_part(Invite.parse(order["invite"]), _with_order(config, order), order["trains"])
+    report("ended", is_finished=True)
 
 
 def _describe(config: PeerConfig, report: Report) -> None:
@@ -138,47 +175,39 @@ def _report_steps(peer: Peer, report: Report) -> None:
             report("stepped")
 
 
-def _stand_by(config: PeerConfig, orders: BinaryIO, report: Report) -> None:
+def _stand_by(config: PeerConfig, orders: BinaryIO, report: Report, *, is_sidecar: bool) -> None:
+    """A member's standby has the member's limits, and keeps a finished run until it is told to leave."""
     with lasting_imports():
-        from geo_diloco.node.api.launch import install_gc_policy, supervised
+        from geo_diloco.node.api.launch import in_foreground
         from geo_diloco.node.api.standby import Standby
         from geo_diloco.node.folder.allowance import record_allowance
         from geo_diloco.node.folder.rundir import RunDir
-        from geo_diloco.node.machine.hardware import set_threads
         from geo_diloco.node.startup.consent import record_member
 
     if not (line := orders.readline()):
         return
     order = json.loads(line)
+    invite = Invite.parse(order["invite"])
     config = _with_order(config, order)
-    set_threads(config.threads)
     new_relays: deque[str] = deque(maxlen=1)
     _follow_in_background(orders, lambda order: new_relays.append(order["relay"]))
+    if config.backup and not is_sidecar:
+        config = config.model_copy(update={"backup": _backup_location(config.backup, invite.run)})
 
     def accept(manifest: RunManifest, corpus_bytes: int) -> None:
+        if is_sidecar:
+            return
         has_data = config.data_dir is not None or manifest.data.own is not None  # a standby reads no site's own files
         _check_run(order.get("download_limit"), manifest, corpus_bytes, has_data_dir=has_data)
         folder = RunDir(Path(order["run_dir"]))
         record_member(folder)
         record_allowance(folder, order.get("allowance"))
 
-    with (
-        supervised("standby", config) as (supervisor, signals),
-        Standby(
-            Invite.parse(order["invite"]),
-            config,
-            check=signals.check,
-            preparing=signals.raising,
-            supervisor=supervisor,
-            accept=accept,
-        ) as standby,
-    ):
-        install_gc_policy()
+    with in_foreground("standby", config, partial(Standby, invite, config, accept=accept)) as server:
+        standby = server.peer
         is_ready = False
         was_finished = False
-        while not signals.stop_requested.wait(POLL_S):
-            if standby.failure is not None:
-                raise standby.failure
+        while server.wait() and not (is_sidecar and server.is_done(is_sidecar=True)):
             if new_relays:
                 standby._use_relays(new_relays.pop())
             if not is_ready and (standby._has_corpus.is_set() or standby.is_finished):
@@ -188,6 +217,17 @@ def _stand_by(config: PeerConfig, orders: BinaryIO, report: Report) -> None:
                 was_finished = not was_finished
                 report("complete", is_complete=was_finished)
     report("ended", is_finished=was_finished)
+
+
+def _backup_location(url: str, run: str) -> str:
+    """A location holds one run, and a member serves many. So each gets a folder, unless the owner uses `url` for it."""
+    from geo_diloco.node.backup.repository import BackupRepository
+
+    location = f"{url.rstrip('/')}/{run}"
+    with suppress(errors.BackupError):  # the standby's own check reports it
+        location = url if run in BackupRepository(url).runs() else location
+    print(f"while this machine is the syncer, it backs up the run to {location}", file=sys.stderr)
+    return location
 
 
 def _check_run(

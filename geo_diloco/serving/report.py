@@ -9,7 +9,6 @@ from contextlib import suppress
 from geo_diloco.common.observability import EventLog
 from geo_diloco.errors import RunDirError
 from geo_diloco.groups.folder import SHORT_ID, GroupFolder, MemberRecord
-from geo_diloco.serving.crew import LEARNER_FOLDER
 from geo_diloco.manifest import PeerId, RunId, Seq
 from geo_diloco.node.folder.evaluators import record_evaluators
 from geo_diloco.node.folder.finished import ended_status, save_late_losses
@@ -20,6 +19,7 @@ from geo_diloco.runtime.storage.disk import atomic_write
 from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.samples import PEERS_MAX, SamplesInfo
 from geo_diloco.runtime.wire.status import RunStatus
+from geo_diloco.serving.crew import LEARNER_FOLDER
 
 
 def adopt_report(folder: RunDir, own: RunStatus, syncers: RunStatus, log: EventLog) -> RunStatus:

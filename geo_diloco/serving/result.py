@@ -13,10 +13,10 @@ from typing import Any
 from geo_diloco import system
 from geo_diloco.common.observability import EventLog
 from geo_diloco.errors import GeoDilocoError
-from geo_diloco.serving.crew import LEARNER_FOLDER
-from geo_diloco.serving.pending import SavedModel
 from geo_diloco.models.base_weights import stored_precision
 from geo_diloco.node.folder.rundir import RunDir, disk_failures, read_manifest
+from geo_diloco.serving.crew import LEARNER_FOLDER
+from geo_diloco.serving.pending import SavedModel
 from geo_diloco.system.temporary import temporary_folder
 from geo_diloco.tools.admin.export import ExportChoices, add_results, newest_weights, write_export
 

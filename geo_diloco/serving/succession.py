@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, NamedTuple
 from geo_diloco.errors import GeoDilocoError, TransferError
 from geo_diloco.groups.folder import SHORT_ID, MemberRecord, MemberSighting
 from geo_diloco.groups.membership import KEPT_DAYS
-from geo_diloco.serving.crew import GroupCrew
 from geo_diloco.groups.stakes import MUCH_WORK_S, missed_seconds
 from geo_diloco.monitoring.outlook import duration_text
 from geo_diloco.node.api.thread import NodeThread
@@ -27,6 +26,7 @@ from geo_diloco.runtime.storage.archive import Shortfall
 from geo_diloco.runtime.wire.group import MemberState, StandbyState
 from geo_diloco.runtime.wire.status import RunStatus, SyncerInfo
 from geo_diloco.runtime.wire.urls import at_relays, relay_endpoints, url_from_address
+from geo_diloco.serving.crew import GroupCrew
 from geo_diloco.system import command_line
 
 if TYPE_CHECKING:

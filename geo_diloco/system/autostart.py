@@ -11,7 +11,7 @@ from pathlib import Path
 
 _UNIT = """\
 [Unit]
-Description=A member of a geo-diloco group
+Description=geo-diloco join
 
 [Service]
 ExecStart={command}
@@ -25,7 +25,7 @@ Environment={variables}
 [Install]
 WantedBy=default.target
 """
-"""Without `OOMPolicy`, the member would restart whenever a learner runs out of memory, and never skip that run."""
+"""Without `OOMPolicy`, `join` itself would restart whenever a learner runs out of memory, and lose count."""
 _KEPT_VARIABLES = re.compile(
     r"(CUDA|HIP|ROCR)_VISIBLE_DEVICES|CUDA_DEVICE_ORDER|ZE_AFFINITY_MASK|ONEAPI_DEVICE_SELECTOR|HSA_OVERRIDE_GFX_VERSION"
     r"|HF_(HOME|HUB_CACHE|HUB_OFFLINE|ENDPOINT)|XDG_(CACHE|STATE)_HOME|(HTTPS?|ALL|NO)_PROXY|SSL_CERT_(FILE|DIR)",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ctypes
 import os
+import signal
 import subprocess
 import sys
 import threading
@@ -16,6 +17,8 @@ import psutil
 NICE = 19
 IO_LEVEL = 7
 """The I/O priority: the lowest best-effort level, because the idle class could starve the last checkpoint."""
+_PR_SET_PDEATHSIG = 1
+_prctl = ctypes.CDLL(None).prctl if sys.platform == "linux" else None  # a forked child must not load a library
 _QOS_CLASS_UTILITY = 0x11
 _CURRENT_THREAD = ctypes.c_void_p(-2)
 _THREAD_PRIORITY_BELOW_NORMAL = -1
@@ -34,13 +37,25 @@ def start_detached(
     return subprocess.Popen(command, start_new_session=True, **options)
 
 
+def pass_signal(child: subprocess.Popen[bytes], number: int) -> None:
+    """Pass a stop signal on to a child on this terminal. Those of Windows come from the console, and reach both."""
+    if sys.platform != "win32":
+        child.send_signal(number)
+
+
+def end_with_parent(number: int = signal.SIGTERM) -> None:
+    """Have Linux send this process a signal when its parent dies. Elsewhere, do nothing."""
+    if _prctl is not None:
+        _prctl(_PR_SET_PDEATHSIG, int(number), 0, 0, 0)
+
+
 def is_suspended(pid: int) -> bool:
     with suppress(psutil.Error):
         return bool(psutil.Process(pid).status() == psutil.STATUS_STOPPED)
     return False
 
 
-def after_fork(function: Callable[[], None]) -> None:
+def after_fork(function: Callable[[], object]) -> None:
     """Call `function` in each forked child. Windows does not fork."""
     if sys.platform != "win32":
         os.register_at_fork(after_in_child=function)

@@ -13,6 +13,7 @@ only the libraries, so the fork imports its package by itself.
 
 import atexit
 import ctypes
+import functools
 import gc
 import importlib
 import inspect
@@ -48,7 +49,7 @@ _TRUE_PYTHON = os.path.normpath(PYTHON)
 _READ_BY_IMPORTS = ("PYTHON", "HF_", "TRANSFORMERS_", "OMP_", "MKL_", "HIVEMIND_", "HOME", "XDG_CACHE_HOME")
 _HUB_SETTINGS = ("HOME", "XDG_CACHE_HOME", "HF_HOME", "HF_HUB_CACHE", "HF_HUB_OFFLINE", "TRANSFORMERS_OFFLINE")
 _REPRODUCED = {"PYTHONPATH", "PYTHONSAFEPATH", "PYTHONUNBUFFERED", *_HUB_SETTINGS}
-_PACKAGES = ("cli", "data", "devices", "groups", "learner", "models", "node", "planning", "runtime", "tools")
+_PACKAGES = ("cli", "data", "devices", "groups", "learner", "models", "node", "planning", "runtime", "serving", "tools")
 _LIBRARIES = (
     "torch._dynamo",  # the first optimizer imports it
     "torch._inductor.compile_fx",  # bitsandbytes imports it
@@ -76,6 +77,8 @@ _lock = threading.Lock()
 _connections = {}
 """To the servers, by whether they have imported this checkout's package."""
 _server = None
+_passes_forking_on = False
+"""Whether the peer of a `join` gets forks as its children."""
 _import_settings = {}
 _hub_settings = {}
 
@@ -129,16 +132,12 @@ def _request_for(call):
     if not is_asked_for or call.pass_fds:
         return None
     # That of `Children` only ends a child with its parent, and conftest.py ends whatever is left behind.
-    if call.preexec_fn and call.preexec_fn.__module__ != "geo_diloco.demo.processes":
+    if call.preexec_fn and call.preexec_fn.__module__ != "geo_diloco.system.processes":
         return None
     environment = {name: os.fspath(value) for name, value in (os.environ if call.env is None else call.env).items()}
     if _settings_in(environment) != _import_settings:
         return None
     words = [os.fspath(each) for each in call.args[1:]]
-    watchdog = []
-    if words[:2] == ["-I", "-S"] and PYTHON in words:  # a sidecar
-        watchdog = words[2 : words.index(PYTHON)]
-        words = words[words.index(PYTHON) + 1 :]
     options = set()
     while words[0] in ("-P", "-u", FORK_CHILDREN):
         options.add(words.pop(0))
@@ -155,12 +154,11 @@ def _request_for(call):
         return None
     return {
         "words": words,
-        "watchdog": watchdog,
         "environment": environment,
         "cwd": cwd,
         "path": path,
         "new_session": call.start_new_session,
-        "forks_children": FORK_CHILDREN in options,
+        "forks_children": FORK_CHILDREN in options or (_passes_forking_on and words[-1] == "supervised"),
         "has_package": has_package,
     }
 
@@ -345,27 +343,38 @@ def _become(caller, request_file, namespace, *streams):
     sys.path[:0] = request["path"]
     if pacing.VARIABLE in os.environ:
         pacing.install()
-    if request["watchdog"]:
-        os.execv = _run_watched
-        return [*request["watchdog"], PYTHON, *request["words"]]
+    if request["has_package"]:
+        _fork_the_supervised(passes_forking_on=request["forks_children"])
     return request["words"]
 
 
-def _run_watched(_, command):
-    """Take the place of `exec` in the child of a sidecar's watchdog."""
-    signal.set_wakeup_fd(-1)
-    for number in (signal.SIGCHLD, signal.SIGTERM, signal.SIGHUP):
-        signal.signal(number, signal.SIG_DFL)
-    signal.signal(signal.SIGINT, signal.default_int_handler)
-    _run(command[1:])
+def _fork_the_supervised(passes_forking_on):
+    """Make the peer of a single run's `join` a fork of its supervisor, so that it has all of that one's patches."""
+    from geo_diloco.serving import supervised
+
+    supervise = inspect.unwrap(supervised.supervise)
+
+    @functools.wraps(supervise)
+    def with_forks(*arguments, **options):
+        global _passes_forking_on
+        _passes_forking_on = passes_forking_on
+        _serve_children(has_package=True)
+        return supervise(*arguments, **options)
+
+    supervised.supervise = with_forks
 
 
 def _serve_children(has_package):
     """Fork a server for this process, while it has no threads."""
+    while _connections:
+        _connections.popitem()[1].close()
     _connections[has_package], theirs = socket.socketpair()
     if os.fork() == 0:
         _connections.pop(has_package).close()
         os.close(_REQUEST_FD)
+        for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):  # the command's handlers are not for its forks
+            if callable(signal.getsignal(number)):
+                signal.signal(number, signal.SIG_DFL)
         _serve(theirs)
     theirs.close()
     install()

@@ -4,9 +4,12 @@ import json
 import os
 import signal
 import urllib.request
+from contextlib import suppress
+
+import psutil
 
 from geo_diloco.demo.processes import Children
-from tests.support.forks import FORK_CHILDREN, PYTHON, REPOSITORY
+from tests.support.forks import FORK_CHILDREN, PYTHON, REPOSITORY, start_of
 from tests.support.waiting import LIMIT_S, wait_until
 
 
@@ -73,6 +76,14 @@ class Peers:
     def learner(self, name, invite, *flags, code=REPOSITORY):
         usual = "--run-dir", self.root / name, "--threads", 1, "--device", "cpu", "--pace", 100
         self.start(name, "join", invite, *usual, *flags, code=code)
+
+    def peer_of(self, name):
+        """Return the `psutil.Process` in which a single run's `join` trains or serves, or None between two of them."""
+        for child in psutil.Process(self.processes[name].pid).children():
+            with suppress(psutil.Error, OSError):
+                if start_of(child).words[-1:] == ["supervised"]:
+                    return child
+        return None
 
     def stop(self, name, number=signal.SIGTERM):
         self.processes[name].send_signal(number)

@@ -43,9 +43,9 @@ def status(
 
 def _folder_status(root: Path, contacts: Sequence[str]) -> dict[str, Any]:
     from geo_diloco.groups.folder import ongoing_runs
-    from geo_diloco.serving.pending import resuming_command
     from geo_diloco.node import folder_status
     from geo_diloco.node.folder.rundir import RunDir, read_manifest
+    from geo_diloco.serving.pending import resuming_command
     from geo_diloco.tools.admin.stopped import last_known, stopped_role
 
     try:

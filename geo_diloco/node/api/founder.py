@@ -23,10 +23,14 @@ from geo_diloco.node.control.supervisor import PeerSupervisor
 from geo_diloco.node.folder.registry import register_folder
 from geo_diloco.node.folder.rundir import disk_failures
 from geo_diloco.node.roles.listening import ListeningLauncher, ListeningNode
+from geo_diloco.node.search import try_peer
+from geo_diloco.node.startup.corpus import served_blobs
 from geo_diloco.node.startup.found import FounderInfo, discard_if_never_founded, prepare_founder
 from geo_diloco.node.startup.relay import check_relay
 from geo_diloco.runtime.discovery.dht import load_library
+from geo_diloco.runtime.net.client import has_blob
 from geo_diloco.runtime.storage.archive import Shortfall
+from geo_diloco.runtime.wire.urls import url_from_address
 
 __all__ = ["Founder", "FounderInfo", "ListeningPeer"]
 
@@ -34,6 +38,8 @@ __all__ = ["Founder", "FounderInfo", "ListeningPeer"]
 LEAVE_S = 30.0
 """Seconds without progress after which a shutdown fails. The time that a slow disk needs for one fragment is added."""
 SLOW_DISK_BYTES_PER_S = 5e6
+LAST_CHUNKS = 32
+ANSWER_S = 8.0
 
 
 class ListeningPeer:
@@ -220,6 +226,13 @@ class Founder(ListeningPeer):
     def _copy_snapshots(self, url: str) -> Shortfall | None:
         """Copy the snapshots that another server keeps. Return None once this one has all of them."""
         return self._thread.wait(self._node.kept.copy_from(url))
+
+    def _is_corpus_at(self, address: str) -> bool:
+        """Return whether another server has the served corpus. It downloads the chunks in order, a few at a time."""
+        chunks = served_blobs(self._ctx.manifest, self._ctx.assets.root, mirror=True)[-LAST_CHUNKS:]
+        session = self._node.transfers.session
+        asked = (try_peer(has_blob(session, url_from_address(address), each), ANSWER_S) for each in chunks)
+        return all(map(self._thread.wait, asked))
 
     def _leave_outages_to_caller(self) -> None:
         """Keep the log from saying that no relay answers."""

@@ -4,18 +4,17 @@ from __future__ import annotations
 
 import gc
 import hashlib
-import os
 import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
+from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, Generic, TypeVar
 from weakref import WeakValueDictionary
 
 from geo_diloco.config import PeerConfig, peer_config_from
-from geo_diloco.config.peer import SIDECAR_VARIABLE
 from geo_diloco.errors import ConfigError, UserError
 from geo_diloco.learner.distributed.agreement import RankAgreement
 from geo_diloco.learner.distributed.group import launched_ranks
@@ -28,7 +27,6 @@ from geo_diloco.node.api.signals import StopSignals
 from geo_diloco.node.api.standby import Standby
 from geo_diloco.node.control.supervisor import PeerSupervisor
 from geo_diloco.node.machine.hardware import set_threads
-from geo_diloco.node.startup.found import FounderInfo
 from geo_diloco.runtime.discovery.availability import require_dht_for_standby
 from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.runtime.wire.invite_source import FROM_ENVIRONMENT, invite_text
@@ -74,6 +72,7 @@ LINGER_S = 60.0
 """Seconds that a syncer stays after the run has finished and its last peer has left. A standby counts from the finish.
 """
 POLL_S = 0.1
+Server = TypeVar("Server", bound=ListeningPeer)
 _agreement = RankAgreement()
 _interactive_peers: WeakValueDictionary[tuple[str, Path | None, int], Peer] = WeakValueDictionary()
 
@@ -224,38 +223,6 @@ def _type_text(given: object) -> str:
     return "None" if given is None else f"a {type(given).__name__}"
 
 
-def run_founder(source: Path, config: PeerConfig, *, on_ready: Callable[[FounderInfo], None]) -> int:
-    """Run a founder in the foreground, as `geo-diloco start` does.
-
-    Blocks until a stop signal or `geo-diloco leave` arrives, or until a minute after the run has finished and the last
-    peer has left. It tunes the garbage collector of the whole process, so prefer `found` in a script that does other
-    work.
-
-    Args:
-        source: A manifest file to start a new run from, or the folder of a run to resume.
-        config: This machine's settings.
-        on_ready: Called once with the invite and the run folder, when the founder accepts connections.
-
-    Returns:
-        The exit status, 0.
-
-    Raises:
-        GeoDilocoError: If the founder cannot start (see `found`) or fails later.
-        SystemExit: If it is asked to stop while starting.
-    """
-    set_threads(config.threads)
-    with (
-        supervised("founder", config) as (supervisor, signals),
-        Founder(
-            source, config, quiet=False, check=signals.check, preparing=signals.raising, supervisor=supervisor
-        ) as founder,
-    ):
-        install_gc_policy()
-        on_ready(founder.info)
-        _serve_until_done(founder, signals)
-    return 0
-
-
 def run_standby(invite: str | Path | Invite, config: PeerConfig) -> int:
     """Run a standby in the foreground, as `geo-diloco join --no-train --announce` does.
 
@@ -274,46 +241,58 @@ def run_standby(invite: str | Path | Invite, config: PeerConfig) -> int:
         GeoDilocoError: If the standby cannot join (see `join`) or fails later.
         SystemExit: If it is asked to stop while starting.
     """
-    set_threads(config.threads)
-    with (
-        supervised("standby", config) as (supervisor, signals),
-        Standby(
-            _invite(invite), config, check=signals.check, preparing=signals.raising, supervisor=supervisor
-        ) as standby,
-    ):
-        install_gc_policy()
-        _serve_until_done(standby, signals, is_sidecar=SIDECAR_VARIABLE in os.environ)
+    with in_foreground("standby", config, partial(Standby, _invite(invite), config)) as server:
+        while server.wait() and not server.is_done():
+            pass
     return 0
 
 
+class ForegroundServer(Generic[Server]):
+    """A founder or standby that has the process to itself."""
+
+    def __init__(self, peer: Server, signals: StopSignals) -> None:
+        self.peer = peer
+        self._signals = signals
+        self._idle_since: float | None = None
+
+    def wait(self) -> bool:
+        """Wait a moment, and return False if a stop was requested. Raises the peer's failure."""
+        time.sleep(POLL_S)
+        if self._signals.stop_requested.is_set():
+            return False
+        if self.peer.failure is not None:
+            raise self.peer.failure
+        return True
+
+    def is_done(self, *, is_sidecar: bool = False) -> bool:
+        """Return whether the run is finished, and no peer needs this one."""
+        peer = self.peer
+        holds_up_learner = is_sidecar and peer.is_finished and peer.serves
+        if holds_up_learner and not _is_needed(RunStatus.parse(peer.status())):
+            return True
+        idle = peer.is_finished and (peer.num_connected == 0 or not peer.serves or is_sidecar)
+        self._idle_since = (self._idle_since or time.monotonic()) if idle else None
+        return self._idle_since is not None and time.monotonic() - self._idle_since > LINGER_S
+
+
 @contextmanager
-def supervised(role: str, config: PeerConfig) -> Iterator[tuple[PeerSupervisor, StopSignals]]:
-    """Make a signal, `geo-diloco leave` or an exceeded limit set `StopSignals.stop_requested`."""
+def in_foreground(role: str, config: PeerConfig, start: Callable[..., Server]) -> Iterator[ForegroundServer[Server]]:
+    """Start a founder or standby, which a signal, `geo-diloco leave` or an exceeded limit then asks to stop."""
+    set_threads(config.threads)
     supervisor: PeerSupervisor = PeerSupervisor(role, lambda: signals.stop_requested.set())
     signals = StopSignals(supervisor.leave)
     signals.has_deadline = config.leave_within > 0
     try:
-        with signals, closing(supervisor):
-            yield supervisor, signals
+        with (
+            signals,
+            closing(supervisor),
+            start(check=signals.check, preparing=signals.raising, supervisor=supervisor) as peer,
+        ):
+            install_gc_policy()
+            yield ForegroundServer(peer, signals)
     finally:
         if supervisor.failure is not None:
             raise supervisor.failure
-
-
-def _serve_until_done(peer: ListeningPeer, signals: StopSignals, *, is_sidecar: bool = False) -> None:
-    """Block until a stop is requested, or the run is finished and no peer needs this one."""
-    idle_since: float | None = None
-    while not signals.stop_requested.is_set():
-        if peer.failure is not None:
-            raise peer.failure
-        holds_up_learner = is_sidecar and peer.is_finished and peer.serves
-        if holds_up_learner and not _is_needed(RunStatus.parse(peer.status())):
-            return
-        idle = peer.is_finished and (peer.num_connected == 0 or not peer.serves or is_sidecar)
-        idle_since = (idle_since or time.monotonic()) if idle else None
-        if idle_since is not None and time.monotonic() - idle_since > LINGER_S:
-            return
-        time.sleep(POLL_S)
 
 
 def _is_needed(status: RunStatus) -> bool:

@@ -94,7 +94,7 @@ class Standby(ListeningPeer):
                 self._launcher = joined.launcher
                 self.info: FounderInfo = self._thread.wait(self._start(joined), check=check)
             ready = f"listening at {self.info.http}, which the syncer will check; its files: {self._held.root}"
-            self._log.note("standby", ready)
+            self._log.note("standby", f"{ready}; Ctrl-C leaves, after a handover if it is the syncer")
         except BaseException:
             self.close()
             raise

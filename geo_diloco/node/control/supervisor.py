@@ -7,6 +7,7 @@ import threading
 import time
 from collections.abc import Callable
 from dataclasses import asdict
+from typing import ClassVar
 
 import psutil
 
@@ -29,6 +30,9 @@ REPORT_S = 60.0
 class PeerSupervisor:
     """Passes every request to `control`. Peers that do not train read only its `leave_reason`."""
 
+    observers: ClassVar[list[Callable[[PeerSupervisor], None]]] = []
+    """Called once the peer has its folder, and whenever it is told to pause, resume or leave."""
+
     def __init__(self, role: str, on_leave: Callable[[], None] = lambda: None) -> None:
         self.role = role
         self.unit = "tokens"
@@ -48,6 +52,7 @@ class PeerSupervisor:
         """Start the command socket and the monitors. Call it after the peer has locked its folder."""
         self._run, self._folder, self._log = run, str(run_dir.root.resolve()), log
         self._is_volunteer = config.volunteer
+        self._notify()
         if config.leave_within:
             self._deadline = LeaveDeadline(config.leave_within, self.leave)
         if self.role == "learner":
@@ -82,6 +87,7 @@ class PeerSupervisor:
             self.control.hand_in_s = self._deadline.work_s
             text += " once the last work is handed in"
         self.control.leave(reason, within_s)
+        self._notify()
         if deadline is not None:
             deadline.start()
         self._on_leave()
@@ -90,7 +96,7 @@ class PeerSupervisor:
 
     def report_contribution(self, topic: str = "contributed") -> None:
         if self.control.work.steps:
-            self._log.note(topic, self._state().contribution_text())
+            self._log.note(topic, self.state().contribution_text())
 
     def close(self) -> None:
         """Call after the folder is released, because `geo-diloco leave` returns when the socket closes."""
@@ -107,9 +113,14 @@ class PeerSupervisor:
             self.control.resume(MANUAL_PAUSE)
         elif request == "leave":
             self.leave("`geo-diloco leave`")
-        return self._state()
+        self._notify()
+        return self.state()
 
-    def _state(self) -> PeerState:
+    def _notify(self) -> None:
+        for observe in self.observers if self._folder else ():
+            observe(self)
+
+    def state(self) -> PeerState:
         control = self.control
         return PeerState(
             run=self._run,

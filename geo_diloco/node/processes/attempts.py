@@ -1,4 +1,4 @@
-"""Decide whether and when a learner that has failed is started again."""
+"""Decide whether and when a learner or standby that has failed is started again."""
 
 from __future__ import annotations
 
@@ -34,6 +34,8 @@ JOB_CRASHES = 30
 STEADY_S = 1800.0
 INTERCONNECT_ATTEMPTS = 3
 """How often the ranks may fail to connect without a new checkpoint. A rank that dies meanwhile has that effect too."""
+SINGLE_RUN_CRASHES = 5
+"""The crashes in a row that end a peer of a single run. The waits between them add up to 15 seconds."""
 _FINAL = (InviteError, LayoutError, ManifestError, RefusedError)
 _FINAL_AT_FIRST = (ConfigError, ConsentError, ModelError)
 """For a learner that has trained in the run, these have a passing cause, such as a reset card or a lost mount."""
@@ -42,7 +44,10 @@ _FINAL_AT_FIRST = (ConfigError, ConsentError, ModelError)
 class Attempts:
     """One learner's failures in one run."""
 
-    def __init__(self, *, is_job: bool = False) -> None:
+    _forgets = False
+    """Whether a process that has lasted for `STEADY_S` counts as progress, even without a checkpoint."""
+
+    def __init__(self, *, is_job: bool = False, wait_max_s: float | None = None) -> None:
         """A job gives up in the end, because it holds its devices while it waits."""
         self.failures = 0
         """Those since the last new checkpoint."""
@@ -51,22 +56,23 @@ class Attempts:
         """The failures since the learner last trained steadily."""
         self._is_job = is_job
         self._checkpoints: set[Path] = set()
-        self._backoff = Backoff(RETRY_S, RETRY_MAX_S, jitter=0.0)
+        self._backoff = Backoff(RETRY_S, wait_max_s or RETRY_MAX_S, jitter=0.0)
         self._due_at = 0.0
 
     @property
     def is_due(self) -> bool:
         return time.monotonic() >= self._due_at
 
-    def fail(self, failure: GeoDilocoError, folder: Path) -> float | None:
+    def fail(self, failure: GeoDilocoError, folder: Path | None) -> float | None:
         """Return the seconds until the learner with this folder may start again, or None if it is given up."""
-        checkpoints = checkpoints_in(folder)
-        if checkpoints - self._checkpoints:
+        checkpoints = checkpoints_in(folder) if folder else set()
+        is_steady = time.monotonic() - self._due_at >= STEADY_S
+        if checkpoints - self._checkpoints or (is_steady and self._forgets):
             self._checkpoints = checkpoints
             self.failures = 0
             self._interconnect_failures = 0
             self._backoff.reset()
-            if time.monotonic() - self._due_at >= STEADY_S:
+            if is_steady:
                 self._crashes = 0
         self.failures += 1
         self._crashes += 1
@@ -86,6 +92,16 @@ class Attempts:
             return True
         is_stuck = self.failures >= (JOB_FIRST_ATTEMPTS if is_unsuited else JOB_ATTEMPTS)
         return self._is_job and (is_stuck or self._crashes >= JOB_CRASHES)
+
+
+class CrashAttempts(Attempts):
+    """For a command that ends with its run. An error with a code ends it, and only a crash is tried again."""
+
+    _forgets = True
+
+    def _is_final(self, failure: GeoDilocoError) -> bool:
+        has_crashed = type(failure) is GeoDilocoError
+        return not has_crashed or self.failures >= SINGLE_RUN_CRASHES or super()._is_final(failure)
 
 
 def checkpoints_in(folder: Path) -> set[Path]:

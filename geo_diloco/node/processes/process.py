@@ -1,4 +1,4 @@
-"""Start, steer and watch the program in `learner.py`. No call here blocks, except `close`."""
+"""Start, steer and watch the program in `serving/program.py`. No call here blocks, except `close`."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import IO, Any, Literal
+from weakref import WeakSet
 
 from geo_diloco import errors
 from geo_diloco.common.machine_settings import NO_HOST
@@ -20,8 +21,9 @@ from geo_diloco.common.silence import Silence
 from geo_diloco.config import PeerConfig
 from geo_diloco.devices.spinning import spin_settings
 from geo_diloco.errors import GeoDilocoError
+from geo_diloco.node.folder.rundir import is_held
 from geo_diloco.runtime.wire.group import MemberState
-from geo_diloco.system.processes import is_suspended, start_detached
+from geo_diloco.system.processes import after_fork, is_suspended, pass_signal, start_detached
 
 PROGRAM = "geo_diloco.serving.program"
 LEAVE_S = 90.0
@@ -32,6 +34,9 @@ STOPPED_S = 30.0
 """A process that stays suspended for this long while its parent runs is killed."""
 LINE_BYTES_MAX = 1 << 14
 POLL_S = 0.05
+
+_order_pipes: WeakSet[Any] = WeakSet()
+after_fork(lambda: [each.raw.close() for each in _order_pipes])  # a data loader's worker would keep them from ending
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -46,7 +51,7 @@ class LearnerOutcome:
 @dataclass(frozen=True, kw_only=True)
 class JoinOrder:
     invite: str
-    run_dir: Path
+    run_dir: Path | None
     keeps_bases: bool = False
     download_limit: int | None = None
     """The most bytes that the run's files may have, with the corpus that a standby copies."""
@@ -56,6 +61,8 @@ class JoinOrder:
     """The announced size of the base model, whose files the learners of one machine share."""
     settings: dict[str, Any] = field(default_factory=dict)
     """Those that were not known when the process began."""
+    trains: bool = True
+    is_paused: bool = False
 
 
 class PeerProcess:
@@ -66,13 +73,15 @@ class PeerProcess:
         config: PeerConfig,
         on_output: Callable[[str], None],
         *,
-        role: Literal["describe", "standby"] | None = None,
+        role: Literal["describe", "standby", "sidecar", "supervised"] | None = None,
         variables: Mapping[str, str] | None = None,
     ) -> None:
         """`on_output` gets each line of its log, in another thread. Without a `role`, it is a learner."""
         self.config = config
         self.run = ""
         """The run that it was told to join."""
+        self.folder: Path | None = None
+        self.leave_s = config.leave_within or LEAVE_S
         self.has_begun = False
         self.stepped_at = 0.0
         """About when a learner last finished a step, on the monotonic clock."""
@@ -84,19 +93,26 @@ class PeerProcess:
         self._is_ready = False
         self._outcome: LearnerOutcome | None = None
         self._kill_at: float | None = None
-        self._leave_s = config.leave_within or LEAVE_S
         self._stopped = Silence()
-        command = [sys.executable, "-P", "-m", PROGRAM, *([role] if role else ())]
-        pipe = subprocess.PIPE
-        environment = {**os.environ, **spin_settings(), **(variables or {})}
-        self._process = start_detached(command, stdin=pipe, stdout=pipe, stderr=pipe, env=environment)
+        self._process = self._start(role, variables or {})
+        _order_pipes.add(self._stdin)
         self._readers = [
             _read_lines(self._process.stdout, self._take_event),
             _read_lines(self._process.stderr, lambda line: on_output(line.decode(errors="replace").rstrip())),
         ]
         given = config.model_dump(mode="json", exclude_unset=True)
+        if role in ("sidecar", "supervised"):
+            self._send(given)
+            return
         # The owner and the chain name the run's servers, so no DHT is needed.
         self._send({"log_level": "warning", "parallel": "off"} | given | {"dht_host": NO_HOST})
+
+    def _start(self, role: str | None, variables: Mapping[str, str]) -> subprocess.Popen[bytes]:
+        safe_path = [] if role == "sidecar" else ["-P"]  # a script's model factory may be in the working folder
+        command = [sys.executable, *safe_path, "-m", PROGRAM, *([role] if role else ())]
+        pipe = subprocess.PIPE
+        environment = {**os.environ, **spin_settings(), **variables}
+        return start_detached(command, stdin=pipe, stdout=pipe, stderr=pipe, env=environment)
 
     @property
     def is_ready(self) -> bool:
@@ -109,10 +125,15 @@ class PeerProcess:
             return MemberState.LOADING
         return MemberState.TRAINING if self.has_begun else MemberState.READY
 
+    def can_join(self, folder: Path) -> bool:
+        """Return whether it waits for a run, and the folder is free. A killed command's peer may still be leaving."""
+        return not (self.run or self.is_leaving or is_held(folder))
+
     def join(self, run: str, order: JoinOrder) -> None:
         self.run = run
-        self._leave_s = order.settings.get("leave_within") or self._leave_s
-        self._send(asdict(order) | {"run_dir": str(order.run_dir)})
+        self.folder = order.run_dir
+        self.leave_s = order.settings.get("leave_within") or self.leave_s
+        self._send(asdict(order) | {"run_dir": order.run_dir and str(order.run_dir)})
 
     def begin(self) -> None:
         """Let it train as soon as it is ready."""
@@ -130,7 +151,7 @@ class PeerProcess:
 
     def leave(self) -> None:
         if self._kill_at is None:
-            self._kill_at = time.monotonic() + (self._leave_s if self.run else 0.0)
+            self._kill_at = time.monotonic() + (self.leave_s if self.run else 0.0)
             with suppress(OSError):
                 self._stdin.close()
 
@@ -184,6 +205,9 @@ class PeerProcess:
             event = json.loads(line)
         except ValueError:  # a start-up hook of Python has printed something
             return
+        self._take(event)
+
+    def _take(self, event: dict[str, Any]) -> None:
         if event["event"] == "ready":
             self._is_ready = True
         elif event["event"] == "stepped":
@@ -199,15 +223,60 @@ class PeerProcess:
             self._outcome = LearnerOutcome(is_finished=event["is_finished"], tokens=event.get("tokens", 0))
 
 
+class AttachedProcess(PeerProcess):
+    """The peer of a single run's `join`. It shares the terminal, leaves on a signal, and dies with its parent."""
+
+    def __init__(self, config: PeerConfig, run: str, order: JoinOrder) -> None:
+        self.is_paused = order.is_paused
+        self._has_started = False
+        self._has_said_leaving = False
+        self._was_signalled = False
+        super().__init__(config, print, role="supervised")
+        self.join(run, order)
+
+    def _start(self, role: str | None, variables: Mapping[str, str]) -> subprocess.Popen[bytes]:
+        safe_path = ["-P"] if {"", os.getcwd()}.isdisjoint(sys.path) else []
+        stderr = None if sys.stderr else subprocess.DEVNULL  # pythonw has none
+        command = [sys.executable, *safe_path, "-m", "geo_diloco", "supervised"]
+        return subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=stderr)
+
+    @property
+    def is_leaving(self) -> bool:
+        return self._has_said_leaving or self._was_signalled
+
+    @property
+    def exit_status(self) -> int:
+        """As a shell would give it. A peer that was stopped before it had started has left in order."""
+        status = self._process.wait() if self._has_started else 0
+        return status if status >= 0 else 128 - status
+
+    def pass_on(self, number: int) -> None:
+        """Pass on a stop signal, unless it is the first and the peer has it already. A second would end its save."""
+        if self._was_signalled or not self._has_said_leaving:
+            pass_signal(self._process, number)
+        self._was_signalled = True
+
+    def _take(self, event: dict[str, Any]) -> None:
+        if event["event"] != "state":
+            super()._take(event)
+            return
+        self._has_started = True
+        self._has_said_leaving |= event["is_leaving"]
+        self.is_paused = event["is_paused"]
+        self.folder = Path(event["folder"])
+
+
 def failure_from(report: Mapping[str, Any]) -> GeoDilocoError:
     """Rebuild the error of another process."""
     failure: GeoDilocoError = getattr(errors, report["kind"])(report["problem"])
+    failure.args = (report["problem"],)  # which has its prefix already
     return failure
 
 
 def _read_lines(pipe: IO[bytes] | None, take: Callable[[bytes], None]) -> threading.Thread:
     def read() -> None:
-        assert pipe is not None
+        if pipe is None:
+            return
         with pipe:
             while line := pipe.readline(LINE_BYTES_MAX):
                 take(line)

@@ -1,4 +1,4 @@
-"""Run p2pd, or a sidecar standby, as a child process and stop it when the owning process is gone.
+"""Run p2pd as a child process and stop it when the owning process is gone.
 
 p2pd keeps running if it is stuck, was never connected to, or a fork of the owner (such as a data loader) holds its
 connection. The watchdog watches a pipe from the owner and, because a fork may hold that too, the owner's process id. It

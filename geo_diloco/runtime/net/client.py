@@ -40,7 +40,7 @@ from geo_diloco.runtime.net.relay import RelayRefusedError
 from geo_diloco.runtime.net.relay_choice import KnownRelays
 from geo_diloco.runtime.net.sockets import READ_BYTES, bytes_acked, socket_factory
 from geo_diloco.runtime.storage.archive import LIST_BYTES_MAX, ArchivedSnapshot, list_from_json
-from geo_diloco.runtime.storage.pieces import PIECE_BYTES, blob_ref, num_pieces
+from geo_diloco.runtime.storage.pieces import PIECE_BYTES, blob_ref, num_pieces, status_from_headers
 from geo_diloco.runtime.wire.group import CHECK_IN_PATH, MESSAGE_BYTES_MAX
 from geo_diloco.runtime.wire.relay_list import RELAY_LIST_BYTES_MAX
 from geo_diloco.runtime.wire.releases import THIS_RELEASE
@@ -542,6 +542,12 @@ async def fetch_kept(session: Session, base_url: str, info: KeptInfo | None) -> 
     if blob_ref(body) != ref:
         raise RemoteProtocolError("its list of kept snapshots is not the one that its status names")
     return list_from_json(body)
+
+
+async def has_blob(session: Session, base_url: str, ref: BlobRef) -> bool:
+    url = f"{base_url}/v1/blobs/{ref.digest}"
+    async with translate_http_errors(url), session.head(url, allow_redirects=False) as response:
+        return response.ok and status_from_headers(response.headers, ref).complete
 
 
 async def read_small(session: Session, url: str) -> int:

@@ -16,9 +16,11 @@ from geo_diloco.runtime.discovery.availability import has_dht, require_dht_for_s
 from geo_diloco.runtime.net.client import Session, fetch_manifest, make_session
 from geo_diloco.runtime.net.signing import sign_requests
 from geo_diloco.runtime.wire.authorization import Principal
+from geo_diloco.runtime.wire.group import GroupInvite
 from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.runtime.wire.urls import is_bootstrap_url
 from geo_diloco.tools.doctor.bootstraps import bootstrap_results, probe_bootstrap
+from geo_diloco.tools.doctor.group import check_group
 from geo_diloco.tools.doctor.inbound import InboundCheck, check_relay_address
 from geo_diloco.tools.doctor.link import check_link
 from geo_diloco.tools.doctor.probes import ProbeFailure, ProbeLoop, Prober, endpoint_of
@@ -28,7 +30,7 @@ from geo_diloco.tools.doctor.worker import WORKER_TIMEOUTS, check_machine
 
 
 def diagnose(
-    invite: Invite | None,
+    invite: Invite | GroupInvite | None,
     config: PeerConfig,
     *,
     trains: bool = True,
@@ -36,16 +38,22 @@ def diagnose(
     on_wait: Callable[[str], None] = lambda what: None,
 ) -> Diagnosis:
     """Check what `join` would need with these settings. `timeout_s` limits each network request."""
+    group = invite if isinstance(invite, GroupInvite) else None
+    invite = invite if isinstance(invite, Invite) else None
+    prober = Prober(timeout_s, on_wait)
     folder = config.run_dir or (default_root(invite.run) / "peer-1" if invite else state_root())
     with asyncio.Runner(loop_factory=ProbeLoop) as runner:
-        results, manifest = runner.run(check_network(Prober(timeout_s, on_wait), invite, config, folder, trains=trains))
+        of_group = runner.run(check_group(prober, group)) if group else []
+        results, manifest = runner.run(check_network(prober, invite, config, folder, trains=trains))
+    results += of_group
     if problem := _folder_problem(folder, invite):
         results.append(problem)
         manifest = b""
     on_wait("torch to load and check this machine")
     results += check_machine(config, manifest, folder, trains=trains, timeout_s=WORKER_TIMEOUTS * timeout_s)
     for check in set(CHECKS) - {each.check for each in results}:
-        why = "needs an invite" if invite is None and check != "accelerator" else "depends on another check"
+        lack = "needs a run of the group" if group else "needs an invite"
+        why = lack if invite is None and check != "accelerator" else "depends on another check"
         is_off = not config.resource_check and check in ("model", "memory", "disk")
         results.append(skipped(check, "--no-resource-check" if is_off else why))
     return Diagnosis(sorted(results, key=lambda each: CHECKS.index(each.check)))
