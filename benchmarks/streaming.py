@@ -32,6 +32,7 @@ def run_command_line(steps: Path) -> None:
     from geo_diloco.__main__ import main
 
     if sys.argv[1] == "join":
+        from geo_diloco.common.machine_settings import UNSUPERVISED_VARIABLE
         from geo_diloco.learner.step import Learner
 
         step = Learner.step
@@ -41,6 +42,7 @@ def run_command_line(steps: Path) -> None:
                 print(time.monotonic(), tokens, file=file)
             return step(learner, tokens, loss)
 
+        os.environ[UNSUPERVISED_VARIABLE] = "1"
         Learner.step = recorded_step  # type: ignore[method-assign, assignment]
     main()
 

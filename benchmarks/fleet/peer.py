@@ -21,11 +21,12 @@ from benchmarks.support.namespaces import enter_namespace
 from geo_diloco import system
 from geo_diloco.__main__ import main
 from geo_diloco.config import peer_config_from
-from geo_diloco.groups import learner, process
-from geo_diloco.serving.group_run import ServedRun
 from geo_diloco.learner.loop import builtin
 from geo_diloco.manifest import RunManifest
+from geo_diloco.node.processes import process
 from geo_diloco.runtime.bootstrap.relay import server
+from geo_diloco.serving import program
+from geo_diloco.serving.run import ServedRun
 
 PRELOADED = [
     "benchmarks.fleet.peer",
@@ -82,7 +83,7 @@ class Device:
         system.thread_seconds = self.clock  # the learner times its steps to find the smallest efficient one
         torch.nn.modules.module.register_module_forward_pre_hook(self.wait)
         own_copy = {"data_dir": self.home.with_name("train.jsonl")}  # the data does not shrink with the links
-        learner.peer_config_from = lambda settings: peer_config_from(settings | own_copy)
+        program.peer_config_from = lambda settings: peer_config_from(settings | own_copy)
         make_passes = builtin._make_passes
 
         def when_all_are_ready(peer: Any, own: Any, precision: Any) -> Any:
@@ -98,7 +99,7 @@ class Device:
             return make_passes(peer, own, precision)
 
         builtin._make_passes = when_all_are_ready
-        learner.main()
+        program.main()
 
     def _wait_for(self, name: str) -> None:
         (self.home / f"{self.name}.ready").touch()

@@ -19,6 +19,7 @@ from pathlib import Path
 
 from benchmarks.support.namespace_links import device_bytes
 from benchmarks.support.namespaces import Namespaces, enter_namespace
+from geo_diloco.common.machine_settings import UNSUPERVISED_VARIABLE
 
 PRELOADED = [
     "torch",
@@ -158,5 +159,6 @@ def _become(root: Path, machine: str, namespace: str, terminal: str, words: Sequ
     multiprocessing.set_start_method(None, force=True)
     os.chdir(root)
     os.environ["XDG_STATE_HOME"] = str(root / "state" / machine)
+    os.environ[UNSUPERVISED_VARIABLE] = "1"  # a child would repeat the imports that this fork is spared
     sys.argv = ["geo-diloco", *words]
     runpy.run_module("geo_diloco", run_name="__main__")

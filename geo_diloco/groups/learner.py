@@ -1,4 +1,4 @@
-"""A member of an earlier release that runs on after an upgrade starts each learner and standby by this module's name."""
+"""A member of an earlier release that outlives an upgrade starts its learners and standbys by this module's name."""
 
 import runpy
 

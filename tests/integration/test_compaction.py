@@ -23,7 +23,7 @@ from geo_diloco.runtime.storage.snapshots import snapshots_in
 from geo_diloco.tools.admin.owner import _first_kept, check_head
 from tests.support.forks import PYTHON
 from tests.support.histories import extend_history, found_run
-from tests.support.peers import Peers
+from tests.support.peers import Peers, signal_group
 from tests.support.stored_runs import copy_run
 from tests.support.threaded_peers import tiny_manifest
 from tests.support.tiny_language import TINY_MODEL
@@ -112,10 +112,10 @@ def test_a_download_that_outlasts_the_entries_ends_in_training(run: CompactingRu
     while not any((run.root / "slow").glob("join*.json")):
         assert run.peers.processes["slow"].poll() is None, run.log("slow")
         time.sleep(0.002)
-    run.peers.processes["slow"].send_signal(signal.SIGSTOP)
+    signal_group(run.peers.processes["slow"], signal.SIGSTOP)
     run.wait_compacted("founder", past="founder")
     run.wait_merged("founder", 1)
-    run.peers.processes["slow"].send_signal(signal.SIGCONT)
+    signal_group(run.peers.processes["slow"], signal.SIGCONT)
     run.wait_merged("founder", 2)
 
 

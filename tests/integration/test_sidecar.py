@@ -27,7 +27,7 @@ class AccompaniedRun(ElectedRun):
         return [self.root / "founder", self.companion]
 
     def below(self) -> list[psutil.Process]:
-        """Every process that learner 1 has started: the standby, its watchdog, and both p2pd."""
+        """Every process that learner 1 has started: its own peer, the standby, and both p2pd."""
         return psutil.Process(self.learners[1].pid).children(recursive=True)
 
 

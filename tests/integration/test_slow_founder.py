@@ -11,7 +11,6 @@ from transformers import AutoModelForCausalLM
 import geo_diloco
 from geo_diloco.cli.monitor.status_text import status_text
 from geo_diloco.errors import ModelError
-from geo_diloco.serving.progress import is_trained
 from geo_diloco.learner.evaluation import cost, requested
 from geo_diloco.learner.evaluation.heldout import heldout_loss
 from geo_diloco.learner.loop import builtin
@@ -22,6 +21,7 @@ from geo_diloco.node.handlers import evaluation, evaluation_model
 from geo_diloco.protocol.events import EvaluationOffered
 from geo_diloco.protocol.syncer.delegation import Delegation
 from geo_diloco.runtime.wire.status import RunStatus
+from geo_diloco.serving.progress import is_trained
 from tests.support.slow_founder import take_an_hour
 from tests.support.waiting import LIMIT_S, wait_until
 

@@ -45,7 +45,7 @@ def no_traceback(run):
     inner = (
         Path(folder, name) for folder, _, names in os.walk(run.root) for name in fnmatch.filter(names, "log*.jsonl")
     )
-    for log in [*run.root.glob("*.log"), *run.root.glob("*/standby/console.log"), *inner]:
+    for log in [*run.root.glob("*.log"), *inner]:
         with suppress(FileNotFoundError):
             assert "Traceback" not in log.read_text(errors="replace"), log
 

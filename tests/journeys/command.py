@@ -118,7 +118,10 @@ def hide_hivemind():
 
 
 def _use_recording_learners():
-    from geo_diloco.groups import process
+    try:
+        from geo_diloco.node.processes import process
+    except ImportError:  # a release
+        from geo_diloco.groups import process
 
     process.PROGRAM = "tests.journeys.group_learner"
 

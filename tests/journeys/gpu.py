@@ -16,8 +16,8 @@ TOKENS_MAX = 400
 
 def use_card():
     import tests.support.simulated_device  # noqa: F401
-    from geo_diloco.groups import learner
     from geo_diloco.learner.evaluation import cost
+    from geo_diloco.serving import program
 
     def report_cpu_pass(module, _, output):
         is_real = isinstance(module, torch.nn.Embedding) and type(output) is torch.Tensor
@@ -25,7 +25,7 @@ def use_card():
             print(CPU_PASS, file=sys.stderr)
 
     cost.LARGE_PARAMETERS = 0
-    learner._gpus = lambda config: []  # --device has no name for this kind of card
+    program._gpus = lambda config: []  # --device has no name for this kind of card
     register_module_forward_hook(report_cpu_pass)
 
 

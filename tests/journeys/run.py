@@ -87,14 +87,15 @@ class Run(Peers):
         assert self.ended(name) == 0, self.log(name)
 
     def kill(self, name):
-        """Kill a peer, with its ranks if it has any."""
+        """Kill a peer, with its ranks if it has any. A `join` takes its learner with it."""
+        learners = list(filter(None, [self.peer_of(name)]))
         children = psutil.Process(self.processes[name].pid).children()
         ranks = [each for each in children if self._is_rank(each)]
         assert self.stop(name, signal.SIGKILL) == -signal.SIGKILL
         for rank in ranks:
             with suppress(psutil.NoSuchProcess):
                 rank.kill()
-        self.wait(lambda: not any(map(is_alive, ranks)), f"the end of {name}'s ranks")
+        self.wait(lambda: not any(map(is_alive, ranks + learners)), f"the end of {name}'s ranks")
 
     @staticmethod
     def _is_rank(process):

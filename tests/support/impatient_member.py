@@ -5,7 +5,9 @@ import os
 import sys
 
 from geo_diloco.__main__ import main
-from geo_diloco.groups import attempts, learner, process, site
+from geo_diloco.groups import site
+from geo_diloco.node.processes import attempts, process
+from geo_diloco.serving import program
 
 BATCHES_VARIABLE = "TEST_BATCHES"
 """Names the file of rank 0's batches."""
@@ -35,4 +37,4 @@ if __name__ == "__main__" and "join" in sys.argv:
 elif __name__ == "__main__":
     if os.environ.get("RANK") == "0":
         record_batches()
-    learner.main()
+    program.main()

@@ -13,6 +13,11 @@ from tests.support.forks import FORK_CHILDREN, PYTHON, REPOSITORY, start_of
 from tests.support.waiting import LIMIT_S, wait_until
 
 
+def signal_group(process, number):
+    """Signal a command as its terminal would. That reaches both a `join` and its peer."""
+    os.killpg(process.pid, number)
+
+
 class Peers:
     """Processes by name, each with the folder `root/NAME` and the log `root/NAME.log`. They are forks."""
 
@@ -87,6 +92,10 @@ class Peers:
 
     def stop(self, name, number=signal.SIGTERM):
         self.processes[name].send_signal(number)
+        return self.ended(name)
+
+    def press_ctrl_c(self, name):
+        signal_group(self.processes[name], signal.SIGINT)
         return self.ended(name)
 
     def ended(self, name):

@@ -5,8 +5,8 @@ from geo_diloco.groups import member as member_module
 from geo_diloco.groups import standby as standby_module
 from geo_diloco.groups.member import GroupMember
 from geo_diloco.groups.membership import MemberFolder
-from geo_diloco.node.processes.process import LearnerOutcome, PeerProcess
 from geo_diloco.node.folder.rundir import RunDir
+from geo_diloco.node.processes.process import LearnerOutcome, PeerProcess
 from geo_diloco.runtime.wire.group import Announcement, GroupInvite
 
 INVITE = GroupInvite(group="a" * 64, name="lab", secret="s", contacts=("192.0.2.1:1",))
@@ -18,12 +18,14 @@ def run_id(number):
 
 class ScriptedProcess:
     state = PeerProcess.state
+    can_join = PeerProcess.can_join
 
     def __init__(self, config, failure=None):
         """With a `failure`, it ends as soon as it is told to join."""
         self._failure = failure
         self.config = config
         self.run = ""
+        self.folder = None
         self.is_ready = self.has_begun = self.is_leaving = self.is_complete = False
         self.outcome = None
         self.stepped_at = 0.0
@@ -32,6 +34,7 @@ class ScriptedProcess:
     def join(self, run, order):
         self.run = run
         self.order = order
+        self.folder = order.run_dir
         if self._failure is not None:
             self.outcome = LearnerOutcome(failure=self._failure)
             return

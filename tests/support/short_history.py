@@ -3,10 +3,12 @@
 On Windows, it has the console of `console.py`.
 """
 
+import os
 import sys
 
 from geo_diloco.__main__ import main
 from geo_diloco.common import observability
+from geo_diloco.common.machine_settings import UNSUPERVISED_VARIABLE
 from geo_diloco.node.roles import base
 from geo_diloco.node.services import compaction
 from geo_diloco.runtime.storage import snapshots
@@ -19,5 +21,6 @@ if __name__ == "__main__":
     snapshots.SAVE_EVERY_COMMITS = 8
     observability.LOG_SEGMENT_BYTES = 4 << 10
     if sys.platform == "win32":
+        os.environ[UNSUPERVISED_VARIABLE] = "1"  # a child would have neither these changes nor that console
         follow_console()
     main()

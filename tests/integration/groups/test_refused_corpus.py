@@ -8,12 +8,12 @@ import pytest
 import geo_diloco
 from geo_diloco.config import PeerConfig
 from geo_diloco.errors import DiskShortageError
-from geo_diloco.serving.program import _check_run
 from geo_diloco.manifest import DataSpec, ModelSpec, RunManifest, SyncSpec
 from geo_diloco.node.api.standby import Standby
 from geo_diloco.node.folder.rundir import RunDir, read_manifest
 from geo_diloco.runtime.storage.disk import used_bytes
 from geo_diloco.runtime.wire.invite import Invite
+from geo_diloco.serving.program import _check_run
 from tests.support.chats import save_chat_model
 
 pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("direct_peers")]

@@ -7,10 +7,10 @@ import pytest
 import geo_diloco
 from geo_diloco.config import PeerConfig
 from geo_diloco.errors import ResourceError
-from geo_diloco.serving.program import _check_run
 from geo_diloco.manifest import DataSpec, LoraSpec, ModelSpec, RunManifest, SyncSpec
 from geo_diloco.node.api.builtin import join_and_train
 from geo_diloco.runtime.wire.invite import Invite
+from geo_diloco.serving.program import _check_run
 from tests.support.chats import save_chat_model
 
 pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("direct_peers")]

@@ -16,6 +16,7 @@ from benchmarks.support.internet import Internet, Site, why_no_internet
 from geo_diloco.protocol.messages import Commit
 from tests.support.net.cut_run import HOSTS, REACHABLE, CutRun
 from tests.support.net.networks import Network
+from tests.support.peers import signal_group
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(900), pytest.mark.slow]
 
@@ -54,9 +55,9 @@ def check_succession(run: CutRun, first: Commit, living: Sequence[str] = REACHAB
 def test_a_paused_syncer_commits_nothing_after_it_resumes(run: CutRun) -> None:
     run.begin()
     old, _, term = run.roles()
-    run.process_of(run.root / old).send_signal(signal.SIGSTOP)
+    signal_group(run.process_of(run.root / old), signal.SIGSTOP)
     first = run.wait_successor(run.root / old, term)
-    run.process_of(run.root / old).send_signal(signal.SIGCONT)
+    signal_group(run.process_of(run.root / old), signal.SIGCONT)
     run.wait(lambda: run.role_of(old) == "follower", "the paused syncer to be a peer")
     run.wait_caught_up()
     check_succession(run, first)

@@ -49,10 +49,10 @@ def test_no_secret_leaks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Non
             assert child.process.wait(LIMIT_S) == 0
     invites = [geo_diloco.Invite.parse(text) for text in texts]
     secrets = ["gd1-", invites[0].token, invites[1].secret, "proxy-password"]
-    assert any(line.endswith("learner/standby") for line in lines)
+    assert any(line.endswith("program sidecar") for line in lines)
     assert not [secret for secret in secrets if secret in repr((lines, status, invites))]
     files = [path for path in tmp_path.rglob("*") if path.is_file()]
-    assert {"tape.jsonl", "log.jsonl", "summary.json", "console.log", "founder.log"} <= {path.name for path in files}
+    assert {"tape.jsonl", "log.jsonl", "summary.json", "founder.log"} <= {path.name for path in files}
     # Among random bytes, the prefix alone could occur by chance.
     secrets[:1] = [text[-40:] for text in texts]
     holders = [path for path in files if any(secret.encode() in path.read_bytes() for secret in secrets)]

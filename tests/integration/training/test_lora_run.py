@@ -53,8 +53,10 @@ stop.commits = 24
 evaluation = {{ every_seconds = 0, sequences = 2 }}
 """
 JOIN_AND_REPORT = """
-import gc, json, sys
+import gc, json, os, sys
 from geo_diloco.__main__ import main
+
+os.environ["UNSUPERVISED_GEO_DILOCO"] = "1"  # so that this process is the learner
 
 def on_collection(phase, info):
     for name in ("torch", "transformers", "peft"):

@@ -118,7 +118,7 @@ def test_the_systemd_command_runs_at_low_priority(machine: Machine, repository: 
     settings = ("GEO_DILOCO_PAUSE_ON_BATTERY=false", "GEO_DILOCO_DEVICE=cpu", "GEO_DILOCO_MAX_DISK=1GB")
     learner = machine.launch("learner", "env", *settings, *command)
     machine.wait_merged(0)
-    main, priorities = psutil.Process(learner.pid), set()
+    main, priorities = machine.peer_of("learner"), set()  # its idle supervisor must stay quick to pass a signal on
     for process in (main, *main.children(recursive=True)):
         for thread in process.threads():
             with suppress(psutil.NoSuchProcess):

@@ -19,7 +19,7 @@ from geo_diloco.protocol.events import Adopted, BaseLoaded, Event, FragmentRepla
 from geo_diloco.protocol.messages import Commit, Participant
 from geo_diloco.runtime.storage.chain import read_entries
 from geo_diloco.tape.record import read_tape
-from tests.support.peers import Peers
+from tests.support.peers import Peers, signal_group
 from tests.support.threaded_peers import tiny_manifest
 from tests.support.tiny_language import TINY_MODEL
 from tests.support.without_dht import without_dht  # noqa: F401
@@ -108,10 +108,10 @@ def test_a_restarted_learner_fetches_the_state_before_its_first_step(run: Run, h
 
 
 def test_a_learner_that_was_asleep_pauses_and_fetches_the_state(run: Run) -> None:
-    run.peers.processes["away"].send_signal(signal.SIGSTOP)
+    signal_group(run.peers.processes["away"], signal.SIGSTOP)
     missed = run.miss_many()
     time.sleep(AGE_S_MAX)  # until then, the founder may hand out a snapshot that lacks many of those commits
-    run.peers.processes["away"].send_signal(signal.SIGCONT)
+    signal_group(run.peers.processes["away"], signal.SIGCONT)
     run.peers.wait(lambda: "pause: resumed" in run.peers.log("away"), "the learner to catch up")
     run.wait_merged()
     events = run.leave()

@@ -20,6 +20,7 @@ from typer.testing import CliRunner
 
 from geo_diloco.cli import app as cli
 from geo_diloco.cli import options
+from geo_diloco.common.machine_settings import UNSUPERVISED_VARIABLE
 from geo_diloco.config import PeerConfig, load_manifest
 from geo_diloco.errors import (
     ConfigError,
@@ -34,6 +35,7 @@ from geo_diloco.errors import (
 from geo_diloco.learner.lifecycle.control import TrainingControl
 from geo_diloco.manifest import RunManifest
 from geo_diloco.runtime.wire.invite import Invite
+from geo_diloco.serving.run import RunObserver, ServedRun
 from geo_diloco.tape import ReplayResult
 from tests.support.status_document import RUN, STATUS
 
@@ -70,10 +72,9 @@ class FakeNode:
     manifest = RunManifest()
     control = TrainingControl()
 
-    def run_founder(self, source: Path, config: PeerConfig, *, on_ready: Any) -> int:
-        self.calls.append(("founder", source, config))
-        on_ready(self.info)
-        return self.exit_status
+    def serve(self, run: ServedRun, source: Path, observer: RunObserver) -> None:
+        self.calls.append(("founder", source, run._config))
+        observer.on_ready(self.info)
 
     def run_standby(self, invite: Invite, config: PeerConfig) -> int:
         self.calls.append(("standby", invite, config))
@@ -128,9 +129,10 @@ class FakeNode:
 def node(monkeypatch: pytest.MonkeyPatch) -> FakeNode:
     fake = FakeNode()
     monkeypatch.setattr("geo_diloco.cli.start._warn_if_unreachable", lambda info: None)
+    monkeypatch.setattr(ServedRun, "serve", lambda *arguments: fake.serve(*arguments))
+    monkeypatch.setenv(UNSUPERVISED_VARIABLE, "1")
     module = importlib.import_module("geo_diloco.node")
     for name in (
-        "run_founder",
         "run_follower",
         "run_standby",
         "hand_over",
@@ -226,7 +228,6 @@ def test_start_as_json_prints_one_object_on_one_line(node: FakeNode) -> None:
 
 def test_the_nodes_exit_status_is_the_commands(node: FakeNode) -> None:
     node.exit_status = 3
-    assert run("start", "run.toml").exit_code == 3
     assert run("join", LOCAL.to_string(), "--no-train").exit_code == 3
 
 

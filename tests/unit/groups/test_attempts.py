@@ -17,8 +17,8 @@ from geo_diloco.errors import (
     ResourceError,
     RunDirError,
 )
-from geo_diloco.groups import attempts
 from geo_diloco.node.folder.rundir import RunDir
+from geo_diloco.node.processes import attempts
 from geo_diloco.runtime.wire.group import GroupStage, MemberState
 from tests.support.scripted_member import Bench
 

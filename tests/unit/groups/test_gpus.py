@@ -12,10 +12,11 @@ import torch
 
 from geo_diloco.cli.init import _ask_for_gpus
 from geo_diloco.config import PeerConfig
-from geo_diloco.groups import learner, process
-from geo_diloco.node.processes.process import JoinOrder
-from geo_diloco.serving.group_run import ServedRun, ServingChoices
 from geo_diloco.groups.site import GpuLearners
+from geo_diloco.node.processes import process
+from geo_diloco.node.processes.process import JoinOrder
+from geo_diloco.serving import program
+from geo_diloco.serving.attended import AttendedRun
 from tests.support.waiting import wait_until
 
 PROGRAM = """
@@ -83,7 +84,7 @@ def test_a_card_that_crashes_trains_again_while_the_others_go_on(tmp_path, monke
 
         learners.join("run", JoinOrder(invite="gd1-a", run_dir=tmp_path))
         wait_until(lambda: len(starts()) == 2, "two cards")
-        learners._others[0].kill()
+        learners._others["cuda:1"].kill()
         wait_until(lambda: len(starts()) == 3, "the card to return")
         assert starts() == [str(tmp_path), *[str(tmp_path / "cuda-1")] * 2]
 
@@ -130,7 +131,7 @@ def test_the_gpus_share_the_disk_that_the_base_leaves(tmp_path, base_mb, limits_
 def test_all_gpus_are_used_unless_one_is_named(settings, count, monkeypatch):
     monkeypatch.setattr("geo_diloco.node.machine.gpus.preferred_gpus", lambda: [0, 2])
     monkeypatch.setattr("geo_diloco.devices.accelerators.accelerator_type", lambda: "cuda")
-    assert learner._gpus(PeerConfig(**settings)) == ["cuda:0", "cuda:2"][:count]
+    assert program._gpus(PeerConfig(**settings)) == ["cuda:0", "cuda:2"][:count]
 
 
 @pytest.fixture(params=["mps", "xpu"])
@@ -149,9 +150,9 @@ def kind(request, monkeypatch):
 
 def test_a_member_offers_any_makers_gpu_and_prefers_a_card(kind):
     report = Mock()
-    learner._describe(PeerConfig(), report)
+    program._describe(PeerConfig(), report)
     assert report.call_args.kwargs["has_gpu"]
-    assert learner._gpus(PeerConfig()) == {"mps": [], "xpu": ["xpu:1"]}[kind]
+    assert program._gpus(PeerConfig()) == {"mps": [], "xpu": ["xpu:1"]}[kind]
 
 
 def test_init_plans_for_any_makers_gpu(kind, monkeypatch):
@@ -161,8 +162,8 @@ def test_init_plans_for_any_makers_gpu(kind, monkeypatch):
 
 @pytest.mark.parametrize("device", ["auto", "cpu"])
 def test_finetune_plans_for_any_makers_gpu(kind, device, tmp_path, monkeypatch):
-    monkeypatch.setattr("geo_diloco.serving.group_run.OwnLearner", Mock())
-    monkeypatch.setattr("geo_diloco.serving.group_run.lasting_imports", MagicMock())
-    choices = ServingChoices(group=None, founder=PeerConfig(), learner=PeerConfig(device=device))
-    with ServedRun(Mock(lock=tmp_path / "lock", folder=lambda: None), choices, print) as run:
+    monkeypatch.setattr("geo_diloco.serving.attended.OwnLearner", Mock())
+    monkeypatch.setattr("geo_diloco.serving.attended.lasting_imports", MagicMock())
+    pending = Mock(lock=tmp_path / "lock")
+    with AttendedRun(pending, PeerConfig(), print, learner=PeerConfig(device=device)) as run:
         assert run.has_gpus() == (device == "auto")

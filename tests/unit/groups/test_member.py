@@ -18,7 +18,6 @@ from geo_diloco.errors import (
     RefusedError,
     ResourceError,
 )
-from geo_diloco.groups import learner as program
 from geo_diloco.groups import member as member_module
 from geo_diloco.groups import membership as membership_module
 from geo_diloco.groups.consent import check_is_built_in
@@ -27,6 +26,7 @@ from geo_diloco.manifest import Asset, ChatSpec, DataSpec, LoraSpec, ModelSpec, 
 from geo_diloco.node.folder.bases import BASES_FOLDER, keep_bases, kept_base
 from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.runtime.wire.group import FORMAT, GroupStage, MemberState
+from geo_diloco.serving import program
 from tests.support.scripted_member import INVITE, Bench
 
 

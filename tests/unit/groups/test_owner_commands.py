@@ -16,9 +16,10 @@ from geo_diloco.groups import rights, stakes
 from geo_diloco.groups.folder import MEMBERS_MAX, GroupAddress, GroupFolder, RunCopy, taking_turns
 from geo_diloco.groups.host import GroupHost
 from geo_diloco.groups.membership import MemberFolder
-from geo_diloco.serving import serving
 from geo_diloco.node.folder.rundir import RunDir, read_manifest
 from geo_diloco.runtime.wire.group import AWAITED_MAX, CheckIn, GroupStage, admission_proof
+from geo_diloco.serving import group_run
+from geo_diloco.serving.run import RunObserver
 from geo_diloco.tools.admin.access.invites import access, create_invite
 from tests.support.owner import Owner
 from tests.support.ports import free_port
@@ -212,19 +213,18 @@ def test_rights_end_before_the_founder_of_a_resumed_run_starts(lab, founder, mon
         raise StopIteration(valid_roles(founder))
 
     monkeypatch.setattr("geo_diloco.node.api.founder.Founder", start)
-    run = serving.ServedRun(None, None, pytest.fail)
-    run._host = lab.host
+    run = group_run.GroupRun(lab.folder, None, None, pytest.fail)
     run._founder_config = lambda: None
     with pytest.raises(StopIteration) as start_of_founder:
-        run.serve(founder, lambda progress: None)
+        run.serve(founder, RunObserver())
     assert start_of_founder.value.value == ["learner"]
 
 
 def test_only_a_trusted_member_holds_up_the_next_run(lab):
     lab.check_in(EVE, "eve", run=RUN, standby="running")
-    assert not serving._is_still_served(lab.host, RUN)
+    assert not group_run._is_still_served(lab.host, RUN)
     lab.folder.trust([EVE], is_trusted=True)
-    assert serving._is_still_served(lab.host, RUN)
+    assert group_run._is_still_served(lab.host, RUN)
 
 
 # ---- what would be lost
@@ -318,10 +318,10 @@ def test_later_runs_never_push_a_finished_model_out(lab):
             record.share(f"{number:040x}")
     assert record.waiting_models() == [RUN]
     assert len(record.awaited) == AWAITED_MAX
-    serving._check_has_room(lab.host, "")
+    group_run._check_has_room(lab.host, "")
 
     with lab.folder.editing() as record:
         record.members[ADA].copies = {run: RunCopy(is_finished=True) for run in record.awaited}
-    serving._check_has_room(lab.host, RUN)
+    group_run._check_has_room(lab.host, RUN)
     with pytest.raises(ConfigError, match="can keep no more"):
-        serving._check_has_room(lab.host, "")
+        group_run._check_has_room(lab.host, "")

@@ -6,8 +6,8 @@ import pytest
 
 from geo_diloco.config import PeerConfig
 from geo_diloco.errors import InterconnectError, RankError
-from geo_diloco.node.processes.process import LearnerOutcome, PeerProcess
 from geo_diloco.groups.site import RankLearners, TorchrunNode
+from geo_diloco.node.processes.process import LearnerOutcome, PeerProcess
 
 
 @pytest.mark.parametrize("cause_at", [0, 1, 2, 3])

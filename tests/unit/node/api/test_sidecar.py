@@ -7,15 +7,15 @@ from pathlib import Path
 
 import pytest
 
-from geo_diloco.common.observability import LOG_SEGMENT_BYTES, EventLog
-from geo_diloco.config import PeerConfig, load_peer_config, peer_config_from
+from geo_diloco.common.observability import EventLog
+from geo_diloco.config import PeerConfig, peer_config_from
 from geo_diloco.node.api.sidecar import (
     LEARNER_ONLY_SETTINGS,
     RATES,
     SIZES,
-    follow_console,
+    Sidecar,
     learner_settings,
-    standby_environment,
+    standby_settings,
 )
 from tests.support.node.invites import MADDR
 
@@ -37,8 +37,8 @@ CONFIG = peer_config_from(
 
 
 def standbys(config: PeerConfig) -> PeerConfig:
-    """What the standby's process makes of its environment."""
-    return load_peer_config({}, environment=standby_environment(config))
+    """What the standby's process makes of the settings that it is sent."""
+    return peer_config_from(peer_config_from(standby_settings(config)).model_dump(mode="json", exclude_unset=True))
 
 
 def test_the_standby_gets_what_was_said_about_being_reached_and_nothing_about_training() -> None:
@@ -54,6 +54,7 @@ def test_what_was_not_said_is_left_to_the_standby() -> None:
         "announce",
         "threads",
         "device",
+        "metrics",
     }
 
 
@@ -116,13 +117,10 @@ def test_the_learner_dials_out_only_and_leaves_the_vote_to_the_standby() -> None
     assert own.contacts == CONFIG.contacts
 
 
-def test_the_learner_repeats_what_its_standby_says_about_the_relay(tmp_path):
-    console = tmp_path / "console.log"
+def test_the_learner_repeats_what_its_standby_says_about_the_relay(tmp_path, monkeypatch):
+    monkeypatch.setattr(Sidecar, "_supervise", lambda *_: None)
     shown = io.StringIO()
-    log = EventLog(stream=shown)
-    console.write_text("relay: accepting\nrun: 3% done\nrelay: refu")
-    offset = follow_console(console, 0, log)
-    with console.open("a") as file:
-        file.write("sed\n" + "x" * LOG_SEGMENT_BYTES)
-    assert follow_console(console, offset, log) == console.stat().st_size == 0
-    assert shown.getvalue() == "standby's relay: accepting\nstandby's relay: refused\n"
+    sidecar = Sidecar(None, tmp_path, CONFIG, EventLog(stream=shown))
+    for line in ("relay: accepting", "run: 3% done", "relay: refused"):
+        sidecar._repeat(line)
+    assert shown.getvalue().splitlines()[1:] == ["standby's relay: accepting", "standby's relay: refused"]

@@ -129,7 +129,7 @@ def test_a_login_repeats_the_request_to_follow_links(tmp_path, monkeypatch):
     started = []
     monkeypatch.setattr("geo_diloco.system.autostart.add", lambda name, arguments: started.extend(arguments))
     invite = SimpleNamespace(name="lab", group="a" * 64)
-    MemberFolder(invite, tmp_path).start_at_login(PeerConfig(data_dir=tmp_path, follow_links=True))
+    MemberFolder(invite, tmp_path).login.add("gd1-a", PeerConfig(data_dir=tmp_path, follow_links=True))
     assert load_peer_config({}, environment={}, file=Path(started[started.index("--config") + 1])).follow_links
 
 

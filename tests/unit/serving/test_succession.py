@@ -11,11 +11,11 @@ import pytest
 
 from geo_diloco.errors import TransferError
 from geo_diloco.groups.folder import GroupAddress, GroupRecord, MemberRecord, MemberSighting, RunCopy
+from geo_diloco.runtime.storage.archive import Shortfall
+from geo_diloco.runtime.wire.group import AWAITED_MAX, StandbyState
 from geo_diloco.serving import succession
 from geo_diloco.serving.crew import GroupCrew
 from geo_diloco.serving.succession import RECLAIM_S, check_has_model, patience
-from geo_diloco.runtime.storage.archive import Shortfall
-from geo_diloco.runtime.wire.group import AWAITED_MAX, StandbyState
 
 RUN = "1" * 40
 ADA = MemberRecord(name="ada", is_trusted=True, copies={RUN: RunCopy(address="192.0.2.1:1")})

@@ -18,14 +18,14 @@ from geo_diloco.cli.run_view import RunView, screen
 from geo_diloco.cli.wrapping import wrapped_line
 from geo_diloco.config import manifest_template
 from geo_diloco.groups.folder import GroupAddress, GroupFolder
-from geo_diloco.serving.pending import PendingRun
-from geo_diloco.serving.progress import Countdown, MachineProgress, RunProgress, training_progress
 from geo_diloco.planning.data_keys import EXAMPLE_CHATS, source_path
 from geo_diloco.planning.plan import plan_run
 from geo_diloco.planning.request import RunRequest
 from geo_diloco.runtime.wire.group import GroupInvite
 from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.runtime.wire.status import ChangeInfo, LearnerInfo, RunStatus, ScheduleInfo
+from geo_diloco.serving.pending import PendingRun
+from geo_diloco.serving.progress import Countdown, MachineProgress, RunProgress, training_progress
 from tests.journeys import models
 from tests.journeys.choices import TABLE
 

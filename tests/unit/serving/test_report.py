@@ -6,8 +6,6 @@ import pytest
 
 from geo_diloco.common.observability import EventLog
 from geo_diloco.groups.folder import MemberRecord
-from geo_diloco.serving.crew import LEARNER_FOLDER
-from geo_diloco.serving.report import adopt_report, name_witnesses
 from geo_diloco.monitoring.report import report_of
 from geo_diloco.node.folder.evaluators import newest_evaluators
 from geo_diloco.node.folder.rundir import RunDir
@@ -15,6 +13,8 @@ from geo_diloco.node.folder.samples import read_samples, write_samples
 from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.samples import ExactScore, SamplesInfo
 from geo_diloco.runtime.wire.status import LossRow, RunStatus
+from geo_diloco.serving.crew import LEARNER_FOLDER
+from geo_diloco.serving.report import adopt_report, name_witnesses
 from tests.support.reports import finished_status
 
 OWN_SCORE = ExactScore(commit=0, right=40, rows=100)

@@ -9,14 +9,14 @@ from unittest.mock import Mock
 import pytest
 
 from geo_diloco.cli import app as cli
-from geo_diloco.serving import result
-from geo_diloco.serving.pending import PendingRun
-from geo_diloco.serving.progress import is_trained
-from geo_diloco.serving.result import ModelSaver
-from geo_diloco.serving.group_run import ServedRun
 from geo_diloco.node import export
 from geo_diloco.protocol.reasons import Why
 from geo_diloco.runtime.wire.status import RunStatus, WaitInfo
+from geo_diloco.serving import result
+from geo_diloco.serving.attended import AttendedRun
+from geo_diloco.serving.pending import PendingRun
+from geo_diloco.serving.progress import is_trained
+from geo_diloco.serving.result import ModelSaver
 from geo_diloco.tools.admin import export as exporting
 from tests.support.model_folders import checked_export
 from tests.support.stored_runs import copy_run
@@ -81,14 +81,14 @@ def test_later_commits_replace_the_saved_weights(root):
 
 @pytest.mark.parametrize("flags", ["", "--to released-example"])
 def test_ctrl_c_keeps_the_model_and_the_same_command_completes_it(root, monkeypatch, capsys, flags):
-    def serve(run, source, show, on_trained):
+    def serve(run, source, observer):
         run.folder = root
-        on_trained(root, 0)
+        observer.on_trained(root, 0)
         return last_status()
 
     last_status = Mock(side_effect=[KeyboardInterrupt, RunStatus()])
-    monkeypatch.setattr(ServedRun, "serve", serve)
-    monkeypatch.setattr(ServedRun, "__enter__", lambda run: run)
+    monkeypatch.setattr(AttendedRun, "serve", serve)
+    monkeypatch.setattr(AttendedRun, "__enter__", lambda run: run)
     monkeypatch.setattr(PendingRun, "folder", lambda pending: root)
     monkeypatch.setattr(sys, "argv", shlex.split(f"geo-diloco finetune released example {flags}"))
     with pytest.raises(SystemExit, match="130"):

@@ -1,0 +1,148 @@
+"""Each feature of the commands works with and without a group."""
+
+import configparser
+import json
+import shlex
+import signal
+import subprocess
+
+import pytest
+
+from geo_diloco.node.backup.repository import BackupRepository
+from tests.journeys.features import RunOfGroup, SingleRun
+from tests.support.forks import PYTHON, REPOSITORY
+from tests.support.waiting import LIMIT_S, is_alive
+
+pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(900)]
+
+
+def restart(run):
+    """A killed learner trains again as the same peer, and a killed `join` leaves no process behind."""
+    run.serve()
+    run.join("--volunteer", "--no-pause-on-battery")
+    run.wait_merges()
+    folder = run.folder()
+    state = run.crash()
+    assert state.run_dir == str(folder)
+    run.wait(lambda: (state := run.peer_state()) and state.state == "training", "the learner to train")
+    run.wait_merges()
+    assert len(run.wait(run.syncers_status, "the status")["learners"]) == 1
+    assert "killed by signal 9" in run.log("ada")
+    below = run.below("ada")
+    run.stop("ada", signal.SIGKILL)
+    run.wait(lambda: not any(map(is_alive, below)), "the end of the learner")
+
+
+def standby_restart(run):
+    run.serve()
+    run.join_with_standby()
+    run.wait(lambda: (run.folder(of_standby=True) / "ports.json").exists(), "the standby")
+    learner = run.peer_state().pid
+    assert run.crash(of_standby=True).role == "standby"
+    assert run.peer_state().pid == learner
+    assert run.stop("ada") == 0
+
+
+def at_login(run):
+    """The stored command trains again from any folder, until the user gives it up."""
+    run.serve()
+    run.join("--at-login")
+    run.wait_merges()
+    assert run.stop("ada") == 0
+    (entry,) = run.login_entries()
+    settings = configparser.ConfigParser(interpolation=None)
+    settings.read(entry)
+    line = settings.get("Service", "ExecStart", fallback=None) or settings["Desktop Entry"]["Exec"]
+    words = shlex.split(line)
+    run.start("ada", *words[words.index("join") :], environment=run.environment("ada"), cwd="/", forks_children=True)
+    run.wait_merges()
+    assert [each["host"].split()[0] for each in run.wait(run.syncers_status, "the status")["learners"]] == ["ada"]
+    assert run.stop("ada") == 0
+    run.give_up_login()
+    assert not run.login_entries()
+
+
+def doctor(run):
+    run.serve()
+    run.wait(run.syncers_status, "the syncer")
+    report = run.ask("ada", "doctor", run.invite)
+    states = {each["check"]: each["state"] for each in report["checks"]}
+    assert [states[each] for each in ("install", "accelerator", "invite", "syncer")] == ["ok"] * 4
+    assert not list(run.root.glob("ada-home/**/*.key"))
+    if isinstance(run, RunOfGroup):
+        assert run.ask("owner", "group", "members") == []
+
+
+def start_json(run):
+    """The standard output has one object, whose invite trains."""
+    command = [PYTHON, "-m", "geo_diloco", "start", "run.toml", "--run-dir", run.founder, *run.start_flags, "--json"]
+    environment = run.environment("owner") | {"PYTHONPATH": str(REPOSITORY)}
+    with subprocess.Popen(list(map(str, command)), stdout=subprocess.PIPE, env=environment, cwd=run.root) as owner:
+        try:
+            info = json.loads(owner.stdout.readline())
+            assert info["run_dir"] == str(run.founder)
+            run.begin("ada", "join", info["learner_invite"], "--pace", 50)
+            run.wait_merges()
+            run.command("owner", "finish", run.founder)
+            assert run.ended("ada") == 0
+            if not isinstance(run, RunOfGroup):
+                owner.terminate()  # it would stay for a minute
+            assert owner.wait(LIMIT_S) == 0
+        finally:
+            owner.kill()
+        assert owner.stdout.read() == b""
+
+
+def detach_and_backup(run):
+    """The standby takes over, and its backup restores commits that the owner's machine has never seen."""
+    run.serve()
+    run.join_with_standby("--backup", "backups", "--backup-every", "1s")
+    run.wait_merges()
+    run.stop("owner", signal.SIGKILL)
+    run.serve("--detach")
+    assert run.ended("owner") == 0
+    assert "ada goes on with the run" in run.log("owner")
+    standby = run.folder(of_standby=True)
+    run.wait_merges(standby)
+    commits = run.wait(lambda: run.syncers_status(standby), "the status")["commits"]
+    run.wait(lambda: (run.syncers_status(standby).get("backup", {}).get("commits") or 0) >= commits, "a backup")
+    assert run.stop("ada") == 0
+    (location,) = [each.parent for each in (run.root / "backups").rglob("run-*")]
+    assert BackupRepository(str(location)).backups()
+    restored = run.ask("owner", "restore", location, "--key", run.founder / "key.pem", "--run-dir", "restored")
+    assert restored["commits"] >= commits
+
+
+def ctrl_c(run):
+    """At the owner, it hands a single run over and stops a group's. Elsewhere, only that machine leaves."""
+    is_group = isinstance(run, RunOfGroup)
+    run.serve()
+    run.join_with_standby()
+    run.wait_merges()
+    run.wait_said("owner", "Ctrl-C stops the run on all machines" if is_group else "Ctrl-C hands the run over")
+    run.wait_said("ada", "Ctrl-C stops only this machine" if is_group else "Ctrl-C leaves")
+
+    def has_standby():
+        standbys = run.syncers_status().get("election", {}).get("standbys", ())
+        return any(each["here"] and each["stored_seq"] is not None for each in standbys)
+
+    run.wait(has_standby, "the standby")
+    assert run.press_ctrl_c("owner") == (130 if is_group else 0)
+    if is_group:
+        run.wait(lambda: not (run.peer_state() or run.peer_state(of_standby=True)), "the member to stop training")
+        run.serve()
+        run.wait_merges()
+    else:
+        run.wait_merges(run.folder(of_standby=True))
+    below = run.below("ada")
+    assert run.press_ctrl_c("ada") == 0
+    run.wait(lambda: not any(map(is_alive, below)), "the end of ada's processes")
+    assert "Traceback" not in run.log("ada")
+    assert ("stopped training" if is_group else "leave: saved in") in run.log("ada")
+
+
+@pytest.mark.parametrize("kind", [SingleRun, RunOfGroup], ids=["single", "group"])
+@pytest.mark.parametrize("feature", [restart, standby_restart, at_login, doctor, start_json, detach_and_backup, ctrl_c])
+def test_feature(tmp_path, feature, kind):
+    with kind(tmp_path) as run:
+        feature(run)
