@@ -39,6 +39,8 @@ def main() -> None:
 
 
 def _run_command() -> None:
+    from geo_diloco.cli import app
+
     if TAKES_PART.intersection(sys.argv[1:2]):
         from geo_diloco.node.control.deadline import LeaveDeadline
 
@@ -59,10 +61,8 @@ def _run_command() -> None:
         from geo_diloco.cli.join import take_part
         from geo_diloco.serving import program
 
-        program.main(take_part)
+        program.main(app.path_errors()(take_part))
     else:
-        from geo_diloco.cli import app
-
         app.main()
 
 

@@ -10,6 +10,7 @@ import difflib
 import errno
 import io
 import sys
+from collections.abc import Iterator
 from importlib import import_module
 from typing import Annotated, Any, NoReturn
 
@@ -63,12 +64,6 @@ _COMMANDS = {
 
 _UsageError: Any = next(kind for kind in typer.BadParameter.__mro__ if kind.__name__ == "ClickException")
 """The base class of typer's parsing errors. Depending on its version, typer bundles click or imports it."""
-
-
-_BAD_PATH_ERRNOS = frozenset({errno.ENAMETOOLONG, errno.EACCES, errno.EPERM})
-"""The OS error numbers that a wrong path argument can cause, such as an invite given as a folder, or a folder that
-belongs to another user.
-"""
 
 
 WIDTH_MAX = 120
@@ -140,6 +135,19 @@ def _about(
     """
 
 
+@contextlib.contextmanager
+def path_errors() -> Iterator[None]:
+    """Raise UserError for a wrong path argument, such as an invite given as a folder, or another user's folder."""
+    try:
+        yield
+    except OSError as exc:
+        if exc.errno not in (errno.ENAMETOOLONG, errno.EACCES, errno.EPERM) or exc.filename is None:
+            raise
+        name, reason = str(exc.filename), (exc.strerror or str(exc)).lower()
+        shown = f"{name[:60]}..." if exc.errno == errno.ENAMETOOLONG else name
+        raise UserError(f"{shown}: {reason}; give a path that you can use") from exc
+
+
 def main() -> None:
     """Run the command line. An expected error prints one line on stderr; any other error shows a traceback."""
     system.use_utf8_output()
@@ -147,7 +155,8 @@ def main() -> None:
         if isinstance(stream, io.TextIOWrapper):  # do not fail on characters that the terminal cannot encode
             stream.reconfigure(errors="backslashreplace")
     try:
-        status = app(system.command_arguments(), prog_name="geo-diloco", standalone_mode=False)
+        with path_errors():
+            status = app(system.command_arguments(), prog_name="geo-diloco", standalone_mode=False)
     except _UsageError as exc:
         if not exc.format_message().startswith("Usage:"):
             _exit_with(UserError(_usage_message(exc)))
@@ -159,12 +168,6 @@ def main() -> None:
         _exit_with(exc)
     except typer.Abort:
         raise KeyboardInterrupt from None
-    except OSError as exc:
-        if exc.errno not in _BAD_PATH_ERRNOS or exc.filename is None:
-            raise
-        name, reason = str(exc.filename), (exc.strerror or str(exc)).lower()
-        shown = f"{name[:60]}..." if exc.errno == errno.ENAMETOOLONG else name
-        _exit_with(UserError(f"{shown}: {reason}; give a path that you can use"))
     raise SystemExit(status if isinstance(status, int) else 0)
 
 

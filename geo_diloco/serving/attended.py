@@ -49,6 +49,7 @@ class AttendedRun(ServedRun):
         super().__init__(config, detaches=detaches)
         self.pending = pending
         self._say = say
+        self._stack = ExitStack()
         self.learner_config = None if detaches else learner
         self._own: OwnLearner | None = None
         self._first_ready_at: float | None = None

@@ -10,7 +10,14 @@ from geo_diloco.cli.app import app
 
 FLAG = re.compile(r"(?<![\w-])--[a-z][a-z-]*[a-z]")
 OF_OTHER_PROGRAMS = {"--force-reinstall", "--hash", "--max-restarts", "--nproc-per-node"}
-OF_FINETUNE = ("planning/recipes/", "models/gguf/", "node/resources/", "serving/", "cli/finetune.py")
+SERVING = ("attended", "crew", "group_run", "pending", "progress", "report", "result", "run", "succession")
+OF_FINETUNE = (
+    "planning/recipes/",
+    "models/gguf/",
+    "node/resources/",
+    *(f"serving/{name}.py" for name in SERVING),
+    "cli/finetune.py",
+)
 """`finetune` prints the messages of these, beside other commands. It has the fewest flags of those."""
 PIP_OPTIONS = "node/machine/torch_builds.py"
 

@@ -53,7 +53,7 @@ def test_an_error_with_a_code_is_not_tried_again(run):
 
 def test_crashes_without_progress_end_the_command(tmp_path, run):
     assert run.stop("owner") == 0
-    run.join("--no-train")
+    run.begin("ada", "join", run.invite, "--no-train")
     for _ in range(SINGLE_RUN_CRASHES):
         peer = run.wait(lambda: run.peer_of("ada"), "a process")
         peer.kill()

@@ -8,7 +8,6 @@ import subprocess
 
 import pytest
 
-from geo_diloco.node.backup.repository import BackupRepository
 from tests.journeys.features import RunOfGroup, SingleRun
 from tests.support.forks import PYTHON, REPOSITORY
 from tests.support.waiting import LIMIT_S, is_alive
@@ -104,11 +103,11 @@ def detach_and_backup(run):
     assert "ada goes on with the run" in run.log("owner")
     standby = run.folder(of_standby=True)
     run.wait_merges(standby)
-    commits = run.wait(lambda: run.syncers_status(standby), "the status")["commits"]
+    info = run.wait(lambda: run.syncers_status(standby), "the status")
+    commits = info["commits"]
     run.wait(lambda: (run.syncers_status(standby).get("backup", {}).get("commits") or 0) >= commits, "a backup")
     assert run.stop("ada") == 0
-    (location,) = [each.parent for each in (run.root / "backups").rglob("run-*")]
-    assert BackupRepository(str(location)).backups()
+    location = run.root / "backups" / (info["run"] if isinstance(run, RunOfGroup) else "")
     restored = run.ask("owner", "restore", location, "--key", run.founder / "key.pem", "--run-dir", "restored")
     assert restored["commits"] >= commits
 

@@ -94,7 +94,7 @@ class PeerProcess:
         self._outcome: LearnerOutcome | None = None
         self._kill_at: float | None = None
         self._stopped = Silence()
-        self._process = self._start(role, variables or {})
+        self._process = self._spawn(role, variables or {})
         _order_pipes.add(self._stdin)
         self._readers = [
             _read_lines(self._process.stdout, self._take_event),
@@ -107,7 +107,7 @@ class PeerProcess:
         # The owner and the chain name the run's servers, so no DHT is needed.
         self._send({"log_level": "warning", "parallel": "off"} | given | {"dht_host": NO_HOST})
 
-    def _start(self, role: str | None, variables: Mapping[str, str]) -> subprocess.Popen[bytes]:
+    def _spawn(self, role: str | None, variables: Mapping[str, str]) -> subprocess.Popen[bytes]:
         safe_path = [] if role == "sidecar" else ["-P"]  # a script's model factory may be in the working folder
         command = [sys.executable, *safe_path, "-m", PROGRAM, *([role] if role else ())]
         pipe = subprocess.PIPE
@@ -234,7 +234,7 @@ class AttachedProcess(PeerProcess):
         super().__init__(config, print, role="supervised")
         self.join(run, order)
 
-    def _start(self, role: str | None, variables: Mapping[str, str]) -> subprocess.Popen[bytes]:
+    def _spawn(self, role: str | None, variables: Mapping[str, str]) -> subprocess.Popen[bytes]:
         safe_path = ["-P"] if {"", os.getcwd()}.isdisjoint(sys.path) else []
         stderr = None if sys.stderr else subprocess.DEVNULL  # pythonw has none
         command = [sys.executable, *safe_path, "-m", "geo_diloco", "supervised"]

@@ -6,7 +6,7 @@ import asyncio
 import secrets
 
 from geo_diloco.runtime.net.client import Session, make_session, post_check_in
-from geo_diloco.runtime.wire.group import Announcement, CheckIn, GroupInvite, MemberState
+from geo_diloco.runtime.wire.group import Announcement, CheckIn, GroupInvite
 from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.urls import is_relayed, url_from_address
 from geo_diloco.tools.doctor.probes import ProbeFailure, Prober
@@ -34,7 +34,7 @@ async def check_group(prober: Prober, invite: GroupInvite) -> list[CheckResult]:
 async def _ask(session: Session, invite: GroupInvite, address: str) -> Announcement:
     """Take leave under a new key, which gets a signed answer and changes nothing."""
     stranger = Identity.generate()
-    fields = {"group": invite.group, "member": stranger.peer_id, "nonce": secrets.token_hex(16), "proof": "0" * 64}
-    message = CheckIn(**fields, name="", state=MemberState.LEFT)
+    nonce = secrets.token_hex(16)
+    message = CheckIn(group=invite.group, member=stranger.peer_id, nonce=nonce, proof="0" * 64, name="", state="left")
     data = await post_check_in(session, url_from_address(address, peer=invite.group), message.signed(stranger))
     return Announcement.answering(message, data)

@@ -533,10 +533,10 @@ def test_a_path_that_can_not_even_be_looked_at_is_one_line(
     path: str,
     said: str,
 ) -> None:
-    def look(source: Path, config: PeerConfig, **_: object) -> int:
+    def look(*_: object) -> int:
         raise OSError(number, os.strerror(number), path)
 
-    monkeypatch.setattr(sys.modules["geo_diloco.node"], "run_founder", look)
+    monkeypatch.setattr(ServedRun, "serve", look)
     monkeypatch.setattr(sys, "argv", ["geo-diloco", "start", path])
     with pytest.raises(SystemExit) as left:
         cli.main()

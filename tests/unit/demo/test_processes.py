@@ -217,6 +217,7 @@ def test_children_inherit_no_setting_but_the_log_level() -> None:
         "OMP_NUM_THREADS": "1",
         "MKL_NUM_THREADS": "1",
         "PYTHONUNBUFFERED": "1",
+        "UNSUPERVISED_GEO_DILOCO": "1",
     }
 
 

@@ -9,11 +9,11 @@ import pytest
 from geo_diloco.config import default_root, peer_config_from
 from geo_diloco.errors import ConfigError, DiskShortageError, GeoDilocoError, ResourceError
 from geo_diloco.groups import member as member_module
-from geo_diloco.groups import standby as standby_module
 from geo_diloco.groups.membership import BASES_BYTES, KEPT_DAYS, MemberFolder
-from geo_diloco.groups.standby import ATTEMPTS, RETRY_MAX_S, RETRY_S
+from geo_diloco.groups.standby import ATTEMPTS, RETRY_MAX_S
 from geo_diloco.node.addresses.settings import with_stored_settings
 from geo_diloco.node.folder.rundir import RunDir
+from geo_diloco.node.processes import attempts as attempts_module
 from geo_diloco.runtime.discovery.contacts import read_contacts
 from geo_diloco.runtime.wire.group import AWAITED_MAX, DETAIL_CHARACTERS_MAX, GroupStage, MemberState, StandbyState
 from geo_diloco.runtime.wire.status import RunStatus
@@ -121,7 +121,8 @@ def test_a_resting_member_does_not_stand_by(start):
         (GeoDilocoError, "see its terminal"),
     ],
 )
-def test_a_standby_that_keeps_failing_says_why_and_leaves_the_learner_alone(start, kind, remedy):
+def test_a_standby_that_keeps_failing_says_why_and_leaves_the_learner_alone(start, kind, remedy, monkeypatch):
+    monkeypatch.setattr(attempts_module, "RETRY_S", 0.0)
     bench = start()
     bench.standby_failure = kind("private words")
     bench.tell(GroupStage.TRAINING, **TRUSTED)
@@ -274,12 +275,16 @@ def test_a_result_is_reported_however_many_other_runs_are_kept(start):
 def test_the_holder_of_a_result_keeps_trying_to_serve_it(start, lose_owner, monkeypatch):
     finish_alone(start(), lose_owner, monkeypatch)
     clock = SimpleNamespace(now=0.0)
-    monkeypatch.setattr(standby_module, "time", SimpleNamespace(monotonic=lambda: clock.now))
+    monkeypatch.setattr(attempts_module, "time", SimpleNamespace(monotonic=lambda: clock.now))
     bench = start(max_disk="1MB")
     bench.standby_failure = DiskShortageError("too big")
     bench.tell(GroupStage.FINISHED, **TRUSTED)
 
-    for wait_s in (RETRY_S, 2 * RETRY_S, 4 * RETRY_S, RETRY_MAX_S, RETRY_MAX_S):
+    for wait_s in (1, 2):
+        clock.now += wait_s
+        bench.act()
+
+    for wait_s in (4, 8, 16, 32, 64, RETRY_MAX_S, RETRY_MAX_S):
         attempts = len(bench.standbys)
         clock.now += wait_s - 1
         bench.act()

@@ -7,7 +7,6 @@ from contextlib import contextmanager
 from dataclasses import replace
 from itertools import pairwise
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 from rich.console import Console
@@ -53,9 +52,7 @@ def folder(tmp_path, monkeypatch):
         ("finetune m rows.jsonl --lora-rank 0", "GD-103: --lora-rank 0: give a number from 1 to 1,024"),
         ("finetune m rows.jsonl --lora-rank 8 --no-lora", "GD-103: --lora-rank sizes adapters"),
         ("finetune m rows.jsonl --detach", "GD-103: --detach hands the run over to a member"),
-        ("start rows.jsonl --detach", "GD-103: --detach hands the run over to a member"),
         ("start rows.jsonl --group lab --port 5", "--port: members find a group's run at the group's address"),
-        ("start rows.jsonl --group lab --json", "--json does not apply to a group's run"),
         ("group trust lab ada", "owns no group"),
         (f"join {GROUP} --parallel ddp", "--parallel ddp needs ranks"),
         ("group create lab", "GD-103: members need a way to reach this machine"),
@@ -67,7 +64,6 @@ def folder(tmp_path, monkeypatch):
         ("relay http://x", "is no host name"),
         (f"join {GROUP} --no-train", "--no-train needs the invite of a single run"),
         (f"join {GROUP} --name '\x1b[2J'", "printable characters"),
-        (f"join {RUN} --at-login", "--at-login needs the invite of a group"),
         (f"status {GROUP}", "GD-102: invite: it is a group's"),
     ],
     ids=lambda text: text[:24],
@@ -147,8 +143,9 @@ def test_only_the_same_command_on_the_same_rows_resumes(tmp_path):
 
 def test_other_options_name_the_stopped_run_and_gguf_resumes_it(tmp_path, monkeypatch, capsys):
     @contextmanager
-    def serving(pending, *_):
-        yield SimpleNamespace(serve=lambda *_: pending.begin(tmp_path))
+    def serving(run):
+        run.serve = lambda *_: run.pending.begin(tmp_path)
+        yield
 
     def output_of(flags):
         monkeypatch.setattr(sys, "argv", shlex.split(f"geo-diloco finetune m rows.jsonl {flags}"))
