@@ -210,14 +210,14 @@ def test_rights_end_before_the_founder_of_a_resumed_run_starts(lab, founder, mon
     lab.check_in(ADA, "ada")
 
     def start(*arguments, **options):
-        raise StopIteration(valid_roles(founder))
+        raise SystemExit(valid_roles(founder))
 
     monkeypatch.setattr("geo_diloco.node.api.founder.Founder", start)
     run = group_run.GroupRun(lab.folder, None, None, pytest.fail)
     run._founder_config = lambda: None
-    with pytest.raises(StopIteration) as start_of_founder:
+    with pytest.raises(SystemExit) as start_of_founder:
         run.serve(founder, RunObserver())
-    assert start_of_founder.value.value == ["learner"]
+    assert start_of_founder.value.code == ["learner"]
 
 
 def test_only_a_trusted_member_holds_up_the_next_run(lab):
