@@ -6,9 +6,11 @@ import signal
 import time
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import replace
 
 from geo_diloco.config import PeerConfig
+from geo_diloco.errors import ConfigError
 from geo_diloco.node.processes.attempts import CrashAttempts
 from geo_diloco.node.processes.login import LoginEntry
 from geo_diloco.node.processes.process import AttachedProcess, JoinOrder
@@ -45,5 +47,6 @@ def supervise(invite: Invite, config: PeerConfig, say: Callable[[str], None], *,
     if outcome.failure is not None:
         raise outcome.failure
     if outcome.is_finished and not peer.is_leaving:
-        LoginEntry.of_run(invite.run).remove()
+        with suppress(OSError, ConfigError):  # a user without a state folder has no entry
+            LoginEntry.of_run(invite.run).remove()
     return peer.exit_status

@@ -1,13 +1,19 @@
-"""What the supervisor of a single run's `join` keeps across a restart, and when it starts no other process."""
+"""What the supervisor of a peer without a group keeps across a restart, and when it starts no other process."""
 
+import os
 import signal
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
+from geo_diloco.node.control.channel import send_request
 from geo_diloco.node.processes.attempts import SINGLE_RUN_CRASHES
+from geo_diloco.serving.crew import LEARNER_FOLDER
 from tests.journeys.features import SingleRun
+from tests.journeys.group import FinetuneRun
+from tests.support.small_group import FIRST, base_of, with_machines
 from tests.support.waiting import is_alive
 
 pytestmark = pytest.mark.integration
@@ -61,6 +67,19 @@ def test_crashes_without_progress_end_the_command(tmp_path, run):
         run.wait(lambda peer=peer: not is_alive(peer), "its end")
     assert run.ended("ada") == 1
     assert run.log("ada").count("trying again in") == SINGLE_RUN_CRASHES - 1
+
+
+@pytest.mark.paced
+def test_finetune_starts_its_own_learner_again(tmp_path):
+    with FinetuneRun(tmp_path, with_machines(1), base_of(FIRST)) as run:
+        run.open()
+        run.join(run.learners)
+        run.reach_midway()
+        socket = Path((run.folder / LEARNER_FOLDER / "lock").read_text())
+        os.kill(send_request(socket, "state").pid, signal.SIGKILL)
+        run.join(run.learners)
+        run.finish()
+    assert (tmp_path / "model/model.safetensors").exists()
 
 
 def test_the_supervisor_loads_no_large_library():

@@ -145,3 +145,14 @@ def ctrl_c(run):
 def test_feature(tmp_path, feature, kind):
     with kind(tmp_path) as run:
         feature(run)
+
+
+def test_doctor_tells_an_absent_owner_from_a_relay_that_is_down(tmp_path):
+    with SingleRun(tmp_path) as run:
+        run.begin("relay", "bootstrap", "--relay", "--port", 0, "--http-port", 0, "--json")
+        invite = run.ask("owner", "group", "create", "lab", "--relay", run.wait_printed("relay")["relay"])["invite"]
+        assert run.ask("ada", "doctor", invite)["findings"] == []
+        assert run.stop("relay") == 0
+        run.begin("ada", "doctor", invite, "--json")
+        assert run.ended("ada") == 1
+        assert [each["code"] for each in run.printed("ada")["findings"]] == ["syncer-relay-down"]

@@ -52,6 +52,8 @@ def test_it_can_take_over_before_it_has_downloaded_any_training_data(tmp_path, m
             wait_until(has_standby, "the standby")
             if not has_copy:
                 assert not standby._has_corpus.is_set()
+                assert not founder._is_corpus_at(standby.info.http)  # so `start --detach` waits
                 may_download.set()
             assert standby._has_corpus.wait(LIMIT_S)
+            assert founder._is_corpus_at(standby.info.http)
             assert [len(standby._node.ctx.assets.blobs.get(ref)) for ref in chunks] == [ref.size for ref in chunks]
