@@ -34,7 +34,7 @@ def supervise(invite: Invite, config: PeerConfig, say: Callable[[str], None], *,
         peer = AttachedProcess(config, invite.run, replace(order, run_dir=peer.folder, is_paused=peer.is_paused))
         return peer
 
-    supervisor = ProcessSupervisor(CrashAttempts(is_job=is_job), say)
+    supervisor = ProcessSupervisor(CrashAttempts(is_job=is_job), lambda text: None if signals else say(text))
     supervisor.keep_running(lambda: peer)
     while (outcome := supervisor.poll()) is None:
         if supervisor.process is None and signals:
