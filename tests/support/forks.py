@@ -358,6 +358,7 @@ def _fork_the_supervised(passes_forking_on):
     def with_forks(*arguments, **options):
         global _passes_forking_on
         _passes_forking_on = passes_forking_on
+        sys.modules.pop("geo_diloco.__main__", None)  # runpy would warn that a test's wrapper has imported it
         _serve_children(has_package=True)
         return supervise(*arguments, **options)
 
