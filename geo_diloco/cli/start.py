@@ -101,7 +101,6 @@ def extend(
     Learners join again with their old invites. For new data, use `init --from` instead.
     """
     from geo_diloco.node import extend as extend_run
-    from geo_diloco.node.addresses.settings import check_can_found
 
     folder = Path(locate(run, OWNER, takes_invite=False))
     group = _group_for(folder, group, has_address=as_json)
@@ -109,8 +108,6 @@ def extend(
         from geo_diloco.groups.folder import GroupFolder
 
         GroupFolder.existing(group)
-    else:
-        check_can_found(folder, peer_config(None))
     with keep_talking("waiting for the founder to leave") as stop_talking:
 
         def confirm(warning: str) -> bool:
@@ -148,7 +145,6 @@ def _serve(
 ) -> None:
     """With `as_json`, the standard output has only that object."""
     from geo_diloco.common.observability import printable
-    from geo_diloco.node.addresses.settings import check_can_found
     from geo_diloco.serving.run import RunObserver, ServedRun
 
     stdout = sys.stdout
@@ -171,7 +167,6 @@ def _serve(
         return
     run = ServedRun(settings, detaches=detach)
     with keep_talking("preparing the run") as stop_talking:
-        check_can_found(source, settings)  # before the slow imports
 
         def on_prepared(info: FounderInfo) -> None:
             stop_talking()

@@ -20,6 +20,7 @@ from geo_diloco.errors import (
     RunDirError,
 )
 from geo_diloco.groups.membership import KEPT_DAYS, MemberFolder
+from geo_diloco.node.addresses.settings import portless_dht
 from geo_diloco.node.api.sidecar import STANDBY_PERCENT, standby_settings
 from geo_diloco.node.processes.attempts import Attempts
 from geo_diloco.node.processes.process import JoinOrder, LearnerOutcome, PeerProcess
@@ -152,8 +153,9 @@ class MemberStandby:
         if not config.can_serve:
             settings["relay"] = self._relays = announced.relays or announced.relay
         settings = {"host": "0.0.0.0" if config.announce else "127.0.0.1"} | settings
-        settings = peer_config_from(settings).model_dump(mode="json", exclude_unset=True, exclude={"dht_host"})
+        settings = peer_config_from(settings).model_dump(mode="json", exclude_unset=True)
         settings["contacts"] = announced.standbys
+        settings |= portless_dht(config, has_relay=bool(announced.relay))
         must_download = not self._membership.is_kept(announced.run)
         limit = self._membership.standby_download_limit() if has_default_limit and must_download else None
         order = JoinOrder(

@@ -14,6 +14,7 @@ from geo_diloco.config import PeerConfig, peer_config_from
 from geo_diloco.errors import UserError
 from geo_diloco.groups.folder import taking_turns
 from geo_diloco.manifest import RunManifest
+from geo_diloco.node.addresses.settings import portless_dht
 from geo_diloco.runtime.wire.group import MemberState
 from geo_diloco.runtime.wire.status import RunStatus
 from geo_diloco.serving.crew import OwnLearner
@@ -105,7 +106,8 @@ class AttendedRun(ServedRun):
 
     def _founder_config(self) -> PeerConfig:
         settings = self._config.model_dump(exclude_unset=True) | self._address()
-        return peer_config_from({"log_level": "warning"} | settings | {"dht_host": NO_HOST})
+        settings |= portless_dht(self._config, has_relay=bool(settings.get("relay")))
+        return peer_config_from({"log_level": "warning"} | settings)
 
     def _address(self) -> dict[str, Any]:
         return {"host": NO_HOST}
@@ -143,7 +145,7 @@ class AttendedRun(ServedRun):
         if own is not None:
             if AT_WORK.isdisjoint(others) and not status.finished:
                 own.why_idle = ""
-            own.follow(founder.info.run, founder.info.learner_invite, founder.run_dir)
+            own.follow(founder.info.run, founder.info.peer, founder.run_dir)
         states = [*others, own.state] if own else others
         self._may_begin = self._may_begin or self._has_gathered(states)
         if own is not None and self._may_begin:

@@ -10,6 +10,8 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
+from geo_diloco.common.machine_settings import NO_HOST
+from geo_diloco.common.peer_names import MACHINE_CHARACTERS
 from geo_diloco.config import PeerConfig
 from geo_diloco.errors import DirectoryError, RemoteProtocolError
 from geo_diloco.groups.folder import MemberRecord, MemberSighting, RunCopy, why_no_standby
@@ -19,7 +21,6 @@ from geo_diloco.groups.rights import INVITE_PREFIXES, invite_stem, revoke_lost_r
 from geo_diloco.groups.site import GpuLearners
 from geo_diloco.manifest import RunManifest
 from geo_diloco.monitoring.problems import silent_learners
-from geo_diloco.node.folder.credentials import LEARNER_INVITE_NAME
 from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.node.processes.attempts import CrashAttempts
 from geo_diloco.node.processes.process import JoinOrder
@@ -37,9 +38,12 @@ LEARNER_FOLDER = "peer-1"
 CREDIT_EVERY_S = 10.0
 
 
-def direct_invite(text: str) -> str:
-    """Leave out the bootstraps, so that the learner dials the founder at once."""
-    return replace(Invite.parse(text), bootstraps=(), bootstrap_urls=()).to_string()
+def _new_invite(run_dir: Path, role: AccessRole, stem: str) -> str:
+    """Leave out the bootstraps, which an older member would wait for. The contacts name the relays anyway."""
+    from geo_diloco.tools.admin.access.invites import create_invite
+
+    invite = Invite.parse(create_invite(run_dir, role=role, name=f"{stem}-{secrets.token_hex(4)}")["invite"])
+    return replace(invite, bootstraps=(), bootstrap_urls=()).to_string()
 
 
 class OwnLearner:
@@ -51,7 +55,8 @@ class OwnLearner:
         """Why it has not been asked to join."""
         self._name = member_name(config)
         self._device = ""
-        self._start = partial(GpuLearners, config.model_copy(update={"elector": False}), on_output)
+        self._machine = ""
+        self._start = partial(GpuLearners, config.model_copy(update={"elector": False, "dht_host": NO_HOST}), on_output)
         self.supervisor.keep_running(self._start)
 
     @property
@@ -62,19 +67,23 @@ class OwnLearner:
             return MemberState.RESTING
         return self.supervisor.process.state if self.supervisor.process else MemberState.LOADING
 
-    def follow(self, run: str, invite: str, founder_folder: Path) -> None:
+    def follow(self, run: str, founder: str, founder_folder: Path) -> None:
+        """Have it join with an invite whose name says that it is on the machine of the peer `founder`."""
         folder = founder_folder / LEARNER_FOLDER
         self.supervisor.poll()
         process = self.supervisor.keep_running(self._start)
         if process is not None and not self.why_idle and process.can_join(folder):
-            process.join(run, JoinOrder(invite=direct_invite(invite), run_dir=folder))
+            self._machine = founder[:MACHINE_CHARACTERS]
+            invite = _new_invite(founder_folder, "learner", f"owner-{self._machine}")
+            process.join(run, JoinOrder(invite=invite, run_dir=folder))
 
     def begin(self) -> None:
         if self.supervisor.process is not None:
             self.supervisor.process.begin()
 
     def progress(self, status: RunStatus) -> MachineProgress:
-        peers = {each.peer for each in status.access.peers if each.name == LEARNER_INVITE_NAME} if status.access else ()
+        rights = status.access.peers if status.access else ()
+        peers = {each.peer for each in rights if each.name.startswith(f"owner-{self._machine}-")}
         prefix = f"{self._name} ("
         own = [each for each in status.learners if each.peer in peers and each.host.startswith(prefix)]
         failure = self.supervisor.outcome and self.supervisor.outcome.failure
@@ -217,13 +226,10 @@ class GroupCrew:
         return self.run in seen.kept or not self.why_no_standby(member, seen)
 
     def _invites(self, role: AccessRole, issued: Mapping[str, str], keys: list[str]) -> dict[str, str]:
-        from geo_diloco.tools.admin.access.invites import create_invite
-
         rights = self._rights()
         invites = {key: text for key, text in issued.items() if invite_stem(role, key) in rights}
         for key in (each for each in keys if each not in invites):
-            name = f"{invite_stem(role, key)}-{secrets.token_hex(4)}"
-            invites[key] = direct_invite(create_invite(self._run_dir, role=role, name=name)["invite"])
+            invites[key] = _new_invite(self._run_dir, role, invite_stem(role, key))
         return invites
 
     def _note_peers(self, status: RunStatus, *, is_shared: bool) -> None:

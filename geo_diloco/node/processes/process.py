@@ -16,7 +16,6 @@ from typing import IO, Any, Literal
 from weakref import WeakSet
 
 from geo_diloco import errors
-from geo_diloco.common.machine_settings import NO_HOST
 from geo_diloco.common.silence import Silence
 from geo_diloco.config import PeerConfig
 from geo_diloco.devices.spinning import spin_settings
@@ -101,11 +100,8 @@ class PeerProcess:
             _read_lines(self._process.stderr, lambda line: on_output(line.decode(errors="replace").rstrip())),
         ]
         given = config.model_dump(mode="json", exclude_unset=True)
-        if role in ("sidecar", "supervised"):
-            self._send(given)
-            return
-        # The owner and the chain name the run's servers, so no DHT is needed.
-        self._send({"log_level": "warning", "parallel": "off"} | given | {"dht_host": NO_HOST})
+        defaults = {} if role in ("sidecar", "supervised") else {"log_level": "warning", "parallel": "off"}
+        self._send(defaults | given)
 
     def _spawn(self, role: str | None, variables: Mapping[str, str]) -> subprocess.Popen[bytes]:
         safe_path = [] if role == "sidecar" else ["-P"]  # a script's model factory may be in the working folder
