@@ -205,7 +205,9 @@ class _UsualFleetKeeper(PretrainingKeeper):
         mu = rounded(pretraining_momentum(learners, rules, plan, fleet.timing))
         is_wrong = abs(mu - (plan.mu or 0.0)) >= MOMENTUM_CHANGE_MIN
         is_planned = rules.adaptive is not None and rules.adaptive.mu is not None
-        if not self._momentum.is_due(is_planned and is_wrong, fleet, now):
+        is_wanted = is_planned and is_wrong
+        is_first = not (plan.mu or is_interval_known(fleet))  # the fleet is still gathering, so there is no usual one
+        if not (is_wanted if is_first else self._momentum.is_due(is_wanted, fleet, now)):
             return plan
         betas = rules.adaptive and rules.adaptive.betas
         if betas:

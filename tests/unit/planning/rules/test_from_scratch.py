@@ -13,7 +13,7 @@ from geo_diloco.protocol.plan import planned_weight_decay
 from geo_diloco.protocol.syncer.timing import MergeTiming
 from geo_diloco.runtime.wire.plan_text import plan_fields, worth_text
 from geo_diloco.runtime.wire.status import schedule_info
-from tests.support.tuned_fleet import PARAMETERS, Sites
+from tests.support.tuned_fleet import PARAMETERS, Fleet, Sites
 from tests.support.tuned_fleet import PRETRAINING_RATE as RATE
 from tests.support.tuned_fleet import pretraining_rules as rules_of
 
@@ -73,6 +73,16 @@ def test_a_slow_link_at_the_syncer_makes_the_updates_sparse_too():
 
 def test_the_momentum_follows_more_than_eight_learners():
     assert settled([1] * 32, **HOME).rules.outer.mu > settled([1] * 8, **HOME).rules.outer.mu + 0.08
+
+
+def test_a_fleet_that_gathers_in_the_first_sweeps_gets_its_momentum_at_once():
+    fleet = Fleet([1], rules_of())
+    fleet.commits = 1
+    fleet.speeds = {0: 1, 1: 1}
+    for _ in range(20):
+        fleet.review(1)
+        assert fleet.plan.mu > 0.1
+    assert fleet.plan.merge == "mean"
 
 
 def test_neither_adamw_nor_a_rate_that_the_owner_has_set_follows_the_step():
