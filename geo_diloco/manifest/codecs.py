@@ -1,7 +1,7 @@
 """The table of codecs: names, frame identifiers and sizes.
 
-Validation, codec choice, resource estimates and the simulators read it. To add a codec, add its name and row here and
-its encoding to `numerics/codecs/frame.py`.
+Validation, codec choice, resource estimates and the simulators read it. docs/design/architecture.md lists the steps to
+add a codec.
 """
 
 from __future__ import annotations

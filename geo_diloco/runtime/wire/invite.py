@@ -145,7 +145,7 @@ class Invite:
         fields = decode_fields(text)
         if GROUP_FIELD in fields:
             raise InviteError(
-                "invite: it is a group's, which only `geo-diloco join` takes; here, give a run's name or invite"
+                "invite: it is a group's, which only `join` and `doctor` take; here, give a run's name or invite"
             )
         run, bootstraps = fields.pop("run", None), fields.pop("bootstraps", None)
         token, name = fields.pop("token", ""), fields.pop("name", "")

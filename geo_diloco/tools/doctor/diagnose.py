@@ -44,7 +44,9 @@ def diagnose(
     folder = config.run_dir or (default_root(invite.run) / "peer-1" if invite else state_root())
     with asyncio.Runner(loop_factory=ProbeLoop) as runner:
         of_group = runner.run(check_group(prober, group)) if group else []
-        results, manifest = runner.run(check_network(prober, invite, config, folder, trains=trains))
+        results, manifest = runner.run(
+            check_network(prober, invite, config, folder, trains=trains, is_group=bool(group))
+        )
     results += of_group
     if problem := _folder_problem(folder, invite):
         results.append(problem)
@@ -60,7 +62,7 @@ def diagnose(
 
 
 async def check_network(
-    prober: Prober, invite: Invite | None, config: PeerConfig, folder: Path, *, trains: bool
+    prober: Prober, invite: Invite | None, config: PeerConfig, folder: Path, *, trains: bool, is_group: bool = False
 ) -> tuple[list[CheckResult], bytes]:
     """Return the results, and the run's manifest if a peer served it."""
     results: list[CheckResult] = []
@@ -84,7 +86,7 @@ async def check_network(
             explained = [search.failed_issuer] if search.failed_issuer else []
             is_running = bool(config.announce) and await _is_running(prober, signed, invite, config.port, folder)
         results += bootstrap_results(probes, explained=explained, fatal=invite is None)
-        if config.can_serve and (problem := _standby_problem()):
+        if config.can_serve and not is_group and (problem := _standby_problem()):
             results.append(problem)
         elif config.announce:
             prober.on_wait("a connection to the announced address")

@@ -99,6 +99,14 @@ def test_doctor_reports_what_needs_the_dht(monkeypatch, tmp_path):
     assert all("WSL2" in fix for fix in fixes.values())
 
 
+def test_doctor_lets_a_groups_standby_do_without_the_dht(monkeypatch, tmp_path):
+    monkeypatch.setattr(availability, "IS_SUPPORTED", False)
+    config = PeerConfig(announce="127.0.0.1", port=free_port())
+    results, _ = asyncio.run(check_network(Prober(10), None, config, tmp_path, trains=True, is_group=True))
+    assert "inbound" in {each.check for each in results}
+    assert "inbound-needs-dht" not in {each.code for each in results}
+
+
 def test_a_broken_package_counts_as_installed_but_a_bare_folder_does_not(monkeypatch, tmp_path):
     monkeypatch.delitem(sys.modules, "hivemind")
     (tmp_path / "hivemind").mkdir()
