@@ -41,6 +41,11 @@ def draw(found: dict[Arm, Outcome]) -> Figure:
         runs = runs_of(line, found)
         minutes = [each.seconds / 60 for each in runs]
         axes.plot(minutes, [each.loss for each in runs], style, marker="o", markersize=4, color=colour, label=label)
+        longest = runs[-1]
+        if longest.worth and not line.parallel:
+            alone = longest.worth * minutes[-1]
+            axes.hlines(longest.loss, minutes[-1], alone, colors=colour, linestyles=":")
+            axes.text(minutes[-1] + 3, longest.loss + 0.008, f"{longest.worth:.1f} times as fast", color=colour)
     axes.set_xlabel("Length of the run, in simulated minutes")
     axes.set_ylabel("Final loss on unseen text")
     axes.set_xlim(left=0)

@@ -13,6 +13,7 @@ import typer
 import geo_diloco
 import geo_diloco.node
 from benchmarks.fleet import report
+from benchmarks.study import plot, worth
 from geo_diloco.cli.app import app
 from geo_diloco.common.machine_settings import SETTINGS
 
@@ -120,6 +121,16 @@ def test_the_fleets_table_and_its_label_are_those_of_the_stored_results() -> Non
     above, table, _ = page.partition("\n".join(report.table(results)))
     assert table
     assert re.findall(r"\*Measured with version (\S+)\.\*", above) == [report.newest_version(results)]
+
+
+def test_the_readmes_speed_ups_are_those_of_the_stored_results(repository: Path) -> None:
+    readme = (repository / "README.md").read_text("utf-8")
+    image = plot.IMAGE.read_text("utf-8")
+    found = worth.outcomes(worth.RESULTS)
+    for links, label in [("datacentre", "8 in distant datacentres"), ("home", "8 on home links")]:
+        short, long = (found[worth.Arm(machines=8, links=links, budget=budget)].worth for budget in (0.5, 1))
+        assert f"simulated | {label} | {short:.1f} to {long:.1f} |" in readme
+        assert f"{long:.1f} times as fast" in image
 
 
 def test_the_manual_is_outside_the_package(repository: Path, tracked: list[Path]) -> None:
