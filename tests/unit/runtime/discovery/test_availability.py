@@ -11,6 +11,7 @@ import pytest
 
 import geo_diloco
 from geo_diloco.cli.app import app
+from geo_diloco.common.machine_settings import UNSUPERVISED_VARIABLE
 from geo_diloco.config import PeerConfig
 from geo_diloco.errors import DirectoryError
 from geo_diloco.manifest import RunId
@@ -40,6 +41,7 @@ BENCHMARKS = (
 @pytest.fixture(autouse=True)
 def _without_hivemind(monkeypatch, tmp_path):
     monkeypatch.setitem(sys.modules, "hivemind", None)
+    monkeypatch.setenv(UNSUPERVISED_VARIABLE, "1")  # a child of `join` would have hivemind
     monkeypatch.setattr(availability, "IS_SUPPORTED", True)
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     monkeypatch.chdir(tmp_path)
