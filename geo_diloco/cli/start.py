@@ -336,9 +336,14 @@ def _print_text(info: FounderInfo, *, detach: bool) -> None:
 
 
 def _run_state(info: FounderInfo) -> str:
+    from geo_diloco.node.handlers.names import NameBook
+
     if info.served_by is None:
         return "has resumed and has no syncer yet"
     if info.served_by == info.peer:
         return "is open"
     where = f" at {info.served_at}" if info.served_at else ""
-    return f"has resumed: the syncer is {info.served_by[:8]}{where}, and this peer is a standby"
+    names = NameBook()
+    names.keep_in(info.run_dir)
+    syncer = names.current().in_text(info.served_by[:8], keeps_ids=True)
+    return f"has resumed: the syncer is {syncer}{where}, and this peer is a standby"

@@ -82,7 +82,7 @@ _TOLD_TO_OWNER: dict[type, str] = {
     LayoutError: "its model has other tensors on this machine; compare the versions of transformers",
     RunDirError: "this machine's folder for it is full, damaged or not writable",
     ExcludedError: "it has excluded this machine for bad work; `geo-diloco pardon RUN NAME` lets it back",
-    RefusedError: "it refused this machine, or needs a newer release of geo-diloco on it",
+    RefusedError: "the run refused this machine, whose key is revoked or which needs a newer release of geo-diloco",
     GeoDilocoError: "its learner failed on this machine, or was killed for lack of memory",
 }
 """All that the owner learns of a failure, by its type. An error's own message may quote what the learner has read."""
@@ -363,6 +363,8 @@ class GroupMember:
     def _stop_learner(self, why: str) -> None:
         if self._learner is not None and not self._learner.is_leaving:
             self._why_stopping = why
+            if self.is_leaving:
+                self.tell("leaving: the learner first hands in its work and saves its state")
             self._learner.leave()
 
     def _steer_learner(self, announced: Announcement | None) -> None:

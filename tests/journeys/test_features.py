@@ -138,6 +138,7 @@ def ctrl_c(run):
     run.wait(lambda: not any(map(is_alive, below)), "the end of ada's processes")
     assert "Traceback" not in run.log("ada")
     assert ("stopped training" if is_group else "leave: saved in") in run.log("ada")
+    assert ("leaving: the learner first" if is_group else "leave: SIGINT") in run.log("ada")
 
 
 @pytest.mark.parametrize("kind", [SingleRun, RunOfGroup], ids=["single", "group"])

@@ -181,14 +181,14 @@ def _lines(status: RunStatus) -> list[str]:
 def _access_lines(status: RunStatus) -> list[str]:
     if (access := status.access) is None or not access.roles:
         return []
-    groups: dict[str, list[str]] = {}
+    groups: dict[str, dict[str, str]] = {}
     for each in access.peers:
         unnamed = "full invite" if each.role == "standby" else "no invite"
         invite = f"invite {each.name[:64]!r}" if each.name else unnamed
         role = "syncer" if status.served_by and each.peer == status.served_by.peer else each.role
-        groups.setdefault(f"{role}, {invite}", []).append(each.peer[:8])
+        groups.setdefault(f"{role}, {invite}", {})[status.peer_names.machine_of(each.peer)] = each.peer[:8]
     heading = f"roles ({access.revoked} revoked):" if access.revoked else "roles:"
-    return [heading, *(f"  {group}: {' '.join(peers)}" for group, peers in sorted(groups.items()))]
+    return [heading, *(f"  {group}: {' '.join(peers.values())}" for group, peers in sorted(groups.items()))]
 
 
 def _bytes_text(status: RunStatus) -> str:

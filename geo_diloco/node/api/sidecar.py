@@ -81,6 +81,7 @@ class Sidecar:
         self._last_line = ""
         where = f"at {config.announce}" if config.announce else "through the relay"
         log.note("standby", f"beside this learner a standby can take over, {where}; its files: {folder}")
+        log.note("standby", "Ctrl-C stops it too. If it is the syncer, it first hands the run over to another standby")
         arguments = invite, peer_config_from(standby_settings(config))
         self._thread = threading.Thread(target=self._supervise, args=arguments, name="standby", daemon=True)
         self._thread.start()
@@ -108,11 +109,13 @@ class Sidecar:
         self._log.note("standby", f"this learner's standby has stopped: {why}", level="warning")
 
     def _repeat(self, line: str) -> None:
-        """Show the standby's relay lines and report. Its log.jsonl has the rest."""
+        """Show what the standby says of its relay, the syncer, backups and the report. Its log.jsonl has the rest."""
         self._last_line = line
         topic, _, text = line.partition(": ")
         if topic == "relay":
             self._log.note("standby's relay", text)
+        elif topic in ("syncer", "backup"):
+            self._log.note("standby", text)
         elif topic == "report":
             self._log.forget(topic)
             self._log.note(topic, text)

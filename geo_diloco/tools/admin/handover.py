@@ -69,7 +69,8 @@ async def _hand_over(
         if status.peer != identity.peer_id:
             raise RunDirError(f"this folder's peer is not running: a different peer answers at {address_from_url(url)}")
         if status.role != "syncer":
-            raise ConfigError("this peer is not the syncer now, so it has nothing to hand over")
+            remedy = "run this command on the syncer's machine, which `geo-diloco status` names"
+            raise ConfigError("this peer is not the syncer now, so it has nothing to hand over", remedy=remedy)
         target = _successor(to, status)
         if status.election and status.election.standbys == []:
             raise ConfigError(

@@ -21,6 +21,7 @@ from typer.testing import CliRunner
 from geo_diloco.cli import app as cli
 from geo_diloco.cli import options
 from geo_diloco.common.machine_settings import UNSUPERVISED_VARIABLE
+from geo_diloco.common.peer_names import on_machine
 from geo_diloco.config import PeerConfig, load_manifest
 from geo_diloco.errors import (
     ConfigError,
@@ -34,6 +35,8 @@ from geo_diloco.errors import (
 )
 from geo_diloco.learner.lifecycle.control import TrainingControl
 from geo_diloco.manifest import RunManifest
+from geo_diloco.node.handlers.names import NameBook
+from geo_diloco.protocol.messages import NamedPeer
 from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.serving.run import RunObserver, ServedRun
 from geo_diloco.tape import ReplayResult
@@ -239,6 +242,14 @@ def test_who_can_join_is_told_as_it_is(node: FakeNode) -> None:
     assert "older releases can't use a relay" in run("start", "run.toml").stdout
     node.info = FounderInfo(http="192.0.2.1:31340")
     assert "join from any machine that reaches this one" in run("start", "run.toml").stdout
+
+
+def test_a_returning_founder_names_the_syncer_as_status_does(node: FakeNode, tmp_path) -> None:
+    names = NameBook()
+    names.keep_in(tmp_path)
+    names.learn([NamedPeer("cd" * 32, on_machine("sam", "ef" * 16), True)])
+    node.info = FounderInfo(served_by="cd" * 32, run_dir=tmp_path)
+    assert "the syncer is sam (efefefef), and" in run("start", "run").stdout
 
 
 def test_who_takes_a_run_up_again_reads_who_serves_it_or_that_it_is_over(node: FakeNode) -> None:

@@ -117,10 +117,15 @@ def test_the_learner_dials_out_only_and_leaves_the_vote_to_the_standby() -> None
     assert own.contacts == CONFIG.contacts
 
 
-def test_the_learner_repeats_what_its_standby_says_about_the_relay(tmp_path, monkeypatch):
+def test_the_learner_repeats_what_its_standby_says_about_the_relay_a_takeover_and_backups(tmp_path, monkeypatch):
     monkeypatch.setattr(Sidecar, "_supervise", lambda *_: None)
     shown = io.StringIO()
     sidecar = Sidecar(None, tmp_path, CONFIG, EventLog(stream=shown))
-    for line in ("relay: accepting", "run: 3% done", "relay: refused"):
+    for line in ("relay: accepting", "run: 3% done", "relay: refused", "syncer: it took over", "backup: saved"):
         sidecar._repeat(line)
-    assert shown.getvalue().splitlines()[1:] == ["standby's relay: accepting", "standby's relay: refused"]
+    assert shown.getvalue().splitlines()[2:] == [
+        "standby's relay: accepting",
+        "standby's relay: refused",
+        "standby: it took over",
+        "standby: saved",
+    ]
