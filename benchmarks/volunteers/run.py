@@ -77,7 +77,7 @@ def open_run(machines: Machines, job: TinyJob) -> Command:
     bootstrap = machines.start("bootstrap", "bootstrap", "bootstrap", *machines.serving_flags("bootstrap"))
     flags = ["--run-dir", "founder", "--threads", 1, *machines.serving_flags("founder"), "--dht-port", 31341]
     flags += ["--bootstrap", bootstrap.wait_for(r"(?<=--bootstrap )\S+"), "--dashboard"]
-    machines.start("founder", "founder", "start", "run.toml", *flags).wait_for("Ctrl-C to stop")
+    machines.start("founder", "founder", "start", "run.toml", *flags).wait_for("Ctrl-C")
     flags = ["--no-train", "--threads", 1, *machines.serving_flags("standby")]
     machines.start("standby", "standby", "join", "founder/invite.txt", *flags)
     return machines.start("founder", "status", "status", "founder", "--watch", "--json")

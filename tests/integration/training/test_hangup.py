@@ -79,7 +79,7 @@ def test_a_script_that_prints_saves_its_last_step_and_the_founder_leaves_cleanly
     founder, learner, manifest = tmp_path / "founder", tmp_path / "learner", tmp_path / "run.toml"
     manifest.write_text(toml_from_manifest(MANIFEST))
     with (
-        in_terminal("-m", "geo_diloco", "start", manifest, "--run-dir", founder, "--port", 0, until="resume with"),
+        in_terminal("-m", "geo_diloco", "start", manifest, "--run-dir", founder, "--port", 0, until="Ctrl-C"),
         in_terminal("-c", SCRIPT, founder / "invite-learner.txt", learner, until="step 3."),
     ):
         pass
