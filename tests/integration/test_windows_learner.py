@@ -66,6 +66,13 @@ class MixedRun(ElectedRun):
         self.wait(is_merged, "work of both learners")
 
 
+class SupervisedRun(MixedRun):
+    """The Windows learner is the unchanged `join`, with its child process."""
+
+    def program(self, name):
+        return (WINDOWS_PYTHON, "-m", "geo_diloco") if name == f"learner-{WINDOWS}" else super().program(name)
+
+
 @pytest.fixture
 def run(tmp_path, monkeypatch):
     monkeypatch.setenv("PYTHONPATH", str(REPOSITORY))
@@ -139,3 +146,18 @@ def test_a_windows_learner_trains_through_a_compaction_a_kill_and_a_failover(run
     assert status["run"][:8] in run.command("runs")
     run.command("remove", status["run"], "--yes")
     assert not folder.exists()
+
+
+def test_join_restarts_a_killed_windows_learner_and_ends_when_it_leaves(tmp_path, monkeypatch):
+    monkeypatch.setenv("PYTHONPATH", str(REPOSITORY))
+    with closing(SupervisedRun(tmp_path, num_commits=100_000)) as run:
+        folder = run.learner_dir(WINDOWS)
+        run.start_founder()
+        run.start_learner(WINDOWS)
+        run.wait_training(WINDOWS)
+        pid = json.loads(run.command("resume", folder, "--json"))["pid"]
+        subprocess.run([WINDOWS_PYTHON, "-c", f"import os; os.kill({pid}, 9)"], check=True, timeout=LIMIT_S)
+        run.wait(lambda: "trying again" in (tmp_path / f"learner-{WINDOWS}.log").read_text(), "the restart")
+        run.wait_training(WINDOWS)
+        run.command("leave", folder)
+        assert run.learners[WINDOWS].wait(LIMIT_S) == 0
