@@ -17,7 +17,7 @@ from typing import Annotated, Any, NamedTuple
 from pydantic import BaseModel, ConfigDict, Field, PlainSerializer, Strict, ValidateAs, ValidationError
 
 from geo_diloco.common.observability import Counters
-from geo_diloco.common.peer_names import PeerNames, name_in
+from geo_diloco.common.peer_names import SHORT_ID, PeerNames, name_in
 from geo_diloco.common.wording import text_of
 from geo_diloco.errors import RemoteProtocolError
 from geo_diloco.manifest import RunRules, ScriptSpec
@@ -45,6 +45,7 @@ from geo_diloco.runtime.wire.samples import SamplesInfo
 
 ROUNDS_SHOWN = 12
 CONTRIBUTORS_SHOWN = 1024
+LEADERS_SHOWN = 100
 COARSE_RATE = 10
 """Below this many tokens per second, the core's integer average is too coarse to show."""
 _AS_LIST = PlainSerializer(list, return_type=list)
@@ -153,6 +154,8 @@ class LearnerInfo(_StatusModel):
     idle_s: float | None = None  # since it last connected or reported a step; None before 0.14.0
     has_left: bool = False  # it said goodbye
     is_volunteer: bool = False  # it may come and go
+    person: str = ""  # the id under which its work is credited
+    public_name: str = ""  # that person's name; empty unless it was chosen and is not hidden
 
     @property
     def is_reporting(self) -> bool:
@@ -175,6 +178,21 @@ class ContributorInfo(_StatusModel):
     host: str = ""  # empty if unknown
     tokens_merged: int = 0
     rounds: int = 0
+
+
+class PersonInfo(_StatusModel):
+    id: str = ""
+    name: str = ""  # empty unless it was chosen and is not hidden
+    tokens: int = 0
+    machines: int = 0
+
+
+class CreditInfo(_StatusModel):
+    """Whose work the run has merged."""
+
+    people: int = 0
+    tokens: int = 0
+    leaders: list[PersonInfo] = []  # those with the most tokens, in the order of their ranks
 
 
 class ActivityInfo(_StatusModel):
@@ -545,6 +563,7 @@ class RunStatus(_StatusModel):
     throughput: list[RateRow] = []  # since this process started
     timeline: list[TimedRoundInfo] = []  # unlike `rounds`, it continues across terms
     contributors: list[ContributorInfo] = []  # the largest of those that are not in `learners`
+    credit: CreditInfo = Field(default_factory=CreditInfo)
     activity: ActivityInfo = Field(default_factory=ActivityInfo)
     schedule: ScheduleInfo | None = None
     backup: BackupInfo | None = None
@@ -674,6 +693,7 @@ def build_status(
         amended=[AmendmentInfo(number=each.number, seq=each.seq, order=each.order) for each in core.amended],
         learners=learner_infos(core),
         contributors=top_contributors((each for each in core.contributors if each.peer not in present), {}),
+        credit=credit_info(core.contributors),
         curve=loss_curve(core.heldout, core.totals),
         timeline=[
             TimedRoundInfo(**_row(exact.get(each.seq, each)), age_s=ages.get(each.seq)) for each in core.timeline
@@ -731,6 +751,15 @@ def top_contributors(rows: Iterable[Contributor], hosts: Mapping[str, str]) -> l
         ContributorInfo(peer=peer, host=hosts.get(peer, ""), tokens_merged=tokens, rounds=rounds)
         for peer, tokens, rounds in sorted(rows, key=lambda each: -each.tokens)[:CONTRIBUTORS_SHOWN]
     ]
+
+
+def credit_info(rows: Collection[Contributor]) -> CreditInfo:
+    leaders = sorted(rows, key=lambda each: -each.tokens)[:LEADERS_SHOWN]
+    return CreditInfo(
+        people=len(rows),
+        tokens=sum(each.tokens for each in rows),
+        leaders=[PersonInfo(id=each.peer[:SHORT_ID], name="", tokens=each.tokens, machines=1) for each in leaders],
+    )
 
 
 def schedule_info(rules: RunRules, deadline_ms: int | None = None) -> ScheduleInfo:
@@ -822,6 +851,8 @@ def _learner(learner: LearnerStatus, merged: Contributor | None) -> LearnerInfo:
         idle_s=learner.idle_ms / 1000,
         has_left=learner.said_goodbye,
         is_volunteer=learner.is_volunteer,
+        person=learner.peer[:SHORT_ID],
+        public_name="",
         first_heldout=learner.heldout[0] if learner.heldout else None,
         heldout=learner.heldout[1] if learner.heldout else None,
         uplink=text_of(learner.uplink),

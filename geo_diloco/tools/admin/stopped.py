@@ -24,6 +24,7 @@ from geo_diloco.runtime.wire.status import (
     RunStatus,
     SyncerInfo,
     TimedRoundInfo,
+    credit_info,
     epoch_of,
     rule_infos,
     schedule_info,
@@ -121,6 +122,7 @@ def stopped_status(folder: RunDir) -> RunStatus | None:
         contributors=top_contributors(
             ledger.contributors.values(), {each.peer: each.host for each in summary.learners}
         ),
+        credit=credit_info(ledger.contributors.values()),
         schedule=schedule_info(rules_at(manifest.rules(), whole.amended, whole.plan)) if whole else summary.schedule,
         rules=rule_infos(rules_at(manifest.rules(), whole.amended, whole.plan), whole.amended)
         if whole
