@@ -118,6 +118,9 @@ class Policies:
     leases_minutes: bool = _since(10)
     """On a large corpus, a learner requests five minutes of data, which its loader reads ahead."""
 
+    draws_panels: bool = _since(11)
+    """Evaluators and auditors are drawn at random from the learners with a record."""
+
 
 _FIRST_REVISIONS: dict[str, int] = {each.name: each.metadata["since"] for each in fields(Policies)}
 

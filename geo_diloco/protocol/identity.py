@@ -40,7 +40,7 @@ class LocalPeer:
     machine: str = ""
     """An id of the machine, used to keep two electors off the same one."""
     jitter: int = 0
-    """The seed for the election's random delays."""
+    """The secret seed for the election's random delays, and for drawing evaluators and auditors."""
     updates_bytes_kept: int | None = None
     """The disk space allowed for updates that snapshots already contain. None keeps them all."""
     entries_kept: int = ENTRIES_KEPT

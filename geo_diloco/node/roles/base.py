@@ -495,7 +495,7 @@ def _local_peer(ctx: NodeContext) -> LocalPeer:
         record=record,
         fresh_enrolment=secrets.token_hex(8),
         machine=machine_name(ctx.run),
-        jitter=secrets.randbits(32),
+        jitter=secrets.randbits(53),
         updates_bytes_kept=None if ctx.may_serve and ctx.config.keep_contributions else updates_bytes,
         entries_kept=ENTRIES_KEPT,
         saves_allotment=not ctx.manifest.data.leased_shares,

@@ -32,6 +32,10 @@ class StandingTable:
     def __eq__(self, other: object) -> bool:
         return isinstance(other, StandingTable) and list(self) == list(other)
 
+    @property
+    def has_established(self) -> bool:
+        return bool(self._groups[1])
+
     def get(self, peer: PeerId) -> Standing | None:
         excluded, established, new = self._groups
         return established.get(peer) or new.get(peer) or excluded.get(peer)

@@ -15,7 +15,7 @@ PATIENCE_MS_MIN = 30_000
 
 
 class AuditPanel:
-    """Asks up to three learners for one audit at a time, in turns."""
+    """Asks up to three learners for one audit at a time."""
 
     def __init__(self) -> None:
         self.request: AuditRequest | None = None
@@ -32,14 +32,13 @@ class AuditPanel:
         return self.request is not None and peer in self._awaited
 
     def open(self, audit: Audit, candidates: Sequence[Member], now: MonoMs) -> dict[PeerId, AuditRequest]:
-        """Return the requests to send."""
+        """Return the requests to the first candidates."""
         self._number += 1
         self.request = AuditRequest(audit=audit, number=self._number)
         self.deadline = MonoMs(now + REQUEST_TIMEOUT_MS)
         self._asked_at = now
         self._results = []
-        ranked = sorted(candidates, key=lambda each: (each.missed_audit, each.last_audit))
-        self._awaited = {each.peer: each for each in ranked[:EVALUATORS_MAX]}
+        self._awaited = {each.peer: each for each in candidates[:EVALUATORS_MAX]}
         for member in self._awaited.values():
             member.last_audit = self._number
         return dict.fromkeys(self._awaited, self.request)

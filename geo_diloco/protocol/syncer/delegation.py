@@ -1,7 +1,8 @@
 """Have learners measure the held-out loss, where the syncer is too slow or they have accelerators for a large model.
 
 One request is open at a time. It goes to three learners, whose median is recorded, or to one if fewer offer. Without
-any, the syncer measures as usual.
+any, the syncer measures as usual. The learners are drawn from those with a record (`lottery.py`). In a large fleet,
+more are drawn while their answers disagree.
 """
 
 from __future__ import annotations
@@ -12,23 +13,39 @@ from statistics import median_high
 from geo_diloco.manifest import EvalSpec, MonoMs, PeerId
 from geo_diloco.protocol.chain.ledger import Ledger
 from geo_diloco.protocol.effects import Effect, HoldWeights, KeepLearnerLoss, Send
-from geo_diloco.protocol.messages import EVALUATORS_MAX, EvaluationReport, EvaluationRequest, LearnerLoss, Message
+from geo_diloco.protocol.messages import (
+    EVALUATORS_MAX,
+    Audit,
+    EvaluationReport,
+    EvaluationRequest,
+    LearnerLoss,
+    Message,
+)
 from geo_diloco.protocol.rests import Rest
+from geo_diloco.protocol.syncer.lottery import SMALL_FLEET, Lottery, preferred_min, suitable
 from geo_diloco.protocol.syncer.membership import Member, Membership
+from geo_diloco.protocol.syncer.standings import RECORD_CREDIT
 
 REQUEST_TIMEOUT_MS = 300_000
 GATHER_MS = 15_000
-"""How long a new syncer waits for three offers, since learners find it one by one."""
+"""How long a new syncer waits for offers from three learners and half of the fleet, which find it one by one."""
 PERIOD_FACTOR = 10
 """The next request follows no sooner than this many times the duration of the last, even if a `Rest` ends early."""
 FINAL_ATTEMPTS_MAX = 2
 LOSS_MAX = 1e6
+AGREEMENT = 0.02
+"""Answers agree if they differ by at most this fraction. Honest ones differ when a commit falls between them."""
+ASKED_MAX = 9
+YOUNG_COMMITS = RECORD_CREDIT
+"""So early in a run, a record shows only who came first, and every learner may be drawn."""
 
 
 class Delegation:
     """Requests and combines the learners' measurements in one term."""
 
-    def __init__(self, ledger: Ledger, membership: Membership, *, rests: bool = True) -> None:
+    def __init__(self, ledger: Ledger, membership: Membership, lottery: Lottery | None, *, rests: bool = True) -> None:
+        """Without a `lottery`, as for old tapes, the fastest learners measure and all audit in turn."""
+        self._lottery = lottery
         self._rests = rests
         self._rest = Rest()
         self._pauses_ms: list[int] = []
@@ -60,7 +77,10 @@ class Delegation:
     @property
     def uses_accelerators(self) -> bool:
         """Whether the syncer's CPU is to leave the model alone, even while those learners pause or recover."""
-        return self.is_model_large and any(map(self._is_present, self._accelerated.values()))
+        if not self.is_model_large:
+            return False
+        needed = 1 if self._lottery is None else preferred_min(len(self._membership.live_peers()))
+        return len(self._accelerated) >= needed and any(map(self._is_present, self._accelerated.values()))
 
     @property
     def knows_devices(self) -> bool:
@@ -72,8 +92,13 @@ class Delegation:
             self._accelerated = {peer: each for peer, each in self._accelerated.items() if self._is_present(each)}
             self._accelerated[member.peer] = member
 
-    def auditors(self) -> list[Member]:
-        return list(filter(self._can_measure, self._accelerated.values()))
+    def auditors(self, audit: Audit) -> list[Member]:
+        """Return the learners to ask, the first choice first. One audits its own work only if too few others can."""
+        able = list(filter(self._can_measure, self._accelerated.values()))
+        if self._lottery is None:
+            return sorted(able, key=lambda each: (each.missed_audit, each.last_audit))
+        audited = {each.peer for each in audit.inputs}
+        return sorted(self._lottery.shuffled(able), key=lambda each: (each.missed_audit, each.peer in audited))
 
     @property
     def is_in_charge(self) -> bool:
@@ -98,7 +123,20 @@ class Delegation:
         return sorted(filter(self._can_measure, self._membership.connected()), key=rank)
 
     def _can_measure(self, member: Member) -> bool:
-        return member.evaluates != "none" and member.is_active and self._is_present(member)
+        offers = member.evaluates != "none" and member.is_active
+        return offers and self._is_present(member) and (member.is_evaluating or self._is_trusted(member))
+
+    def _is_trusted(self, member: Member) -> bool:
+        standings = self._membership.standings
+        is_young = self._ledger.num_commits < YOUNG_COMMITS or not standings.has_any_record
+        return self._lottery is None or is_young or standings.has_record(member.peer)
+
+    def _choose(self) -> list[Member]:
+        """Return the equally suitable learners, in the order in which they are to be asked."""
+        candidates = self.candidates()
+        if self._lottery is None:
+            return [each for each in candidates if _drawbacks(each) == _drawbacks(candidates[0])]
+        return self._lottery.shuffled(suitable(candidates, _drawbacks, self._membership.num_connected_learners))
 
     def _is_present(self, member: Member) -> bool:
         is_current = member.connected and self._membership.get(member.peer) is member
@@ -108,10 +146,8 @@ class Delegation:
         """Ask learners to measure. Requires `is_in_charge`."""
         if self.is_open or self.is_up_to_date or not (is_final or self._is_due(spec, now)):
             return []
-        candidates = self.candidates()
-        best = candidates[0]
-        alike = [each for each in candidates if _drawbacks(each) == _drawbacks(best)]
-        self._asked = alike[:EVALUATORS_MAX] if len(alike) >= EVALUATORS_MAX else [best]
+        chosen = self._choose()
+        self._asked = chosen[:EVALUATORS_MAX] if len(chosen) >= EVALUATORS_MAX else chosen[:1]
         for member in self._asked:
             member.is_evaluating = True
         self._request = request = EvaluationRequest(
@@ -138,7 +174,8 @@ class Delegation:
             self._first_offer_at = now
         is_untrained = self._ledger.num_commits == 0
         has_waited = now - self._first_offer_at >= GATHER_MS
-        return is_untrained or has_waited or len(self.candidates()) >= EVALUATORS_MAX
+        num_expected = 0 if self._lottery is None else len(self._ledger.recent_contributors()) // 2
+        return is_untrained or has_waited or len(self.candidates()) >= max(EVALUATORS_MAX, num_expected)
 
     def reported(self, member: Member, report: EvaluationReport) -> None:
         if self._request is None or report.seq != self._request.seq or not member.is_evaluating:
@@ -154,14 +191,38 @@ class Delegation:
         """Ignore the answers to the open request, because the run is closing or was rolled back."""
         self._is_abandoned = True
 
+    def ask_more_if_disputed(self, now: MonoMs) -> list[Effect]:
+        """Once all have answered, ask further learners until those who agree are three more than the others."""
+        request = self._request
+        if request is None or self._lottery is None or self._is_abandoned or not self._losses or self._awaited():
+            return []
+        if self._membership.num_connected_learners <= SMALL_FLEET:
+            return []
+        median = median_high(self._losses.values())
+        num_agreeing = sum(math.isclose(each, median, rel_tol=AGREEMENT) for each in self._losses.values())
+        lead = 2 * num_agreeing - len(self._losses)
+        wanted = min(EVALUATORS_MAX - lead, ASKED_MAX - len(self._asked))
+        if wanted <= 0:
+            return []
+        asked = {each.peer for each in self._asked}
+        further = [each for each in self._choose() if each.peer not in asked][:wanted]
+        for member in further:
+            member.is_evaluating = True
+        self._asked += further
+        self.deadline = MonoMs(now + REQUEST_TIMEOUT_MS)
+        return [self._send(member, request) for member in further]
+
+    def _awaited(self) -> list[Member]:
+        return [each for each in self._asked if each.is_evaluating and self._can_measure(each)]
+
     def conclude(self, now: MonoMs) -> LearnerLoss | None:
         """Close the open request once no more answers are expected, and return its result if it has one."""
         request = self._request
-        if request is None or self._asked_at is None:
+        if request is None or self._asked_at is None or self.deadline is None:
             return None
-        awaited = [each for each in self._asked if each.is_evaluating and self._can_measure(each)]
+        awaited = self._awaited()
         if awaited and not self._is_abandoned:
-            if now - self._asked_at < REQUEST_TIMEOUT_MS:
+            if now < self.deadline:
                 return None
             for member in awaited:
                 member.missed_evaluation = True

@@ -125,6 +125,8 @@ class TermInfo:
     """Whether to refuse a learner's claim to an allotment that another learner has continued."""
     gate: Callable[[bool], Reason | None]
     """The election's `Gate` for this term. Its argument says whether the entry is a roster change."""
+    seed: int
+    """The process's secret for random choices."""
     standbys: Callable[[MonoMs], Sequence[SeatStatus]] | None = None
     """Returns the standbys that are reachable, admitted and not leaving. None if the syncer uses no collectors."""
 

@@ -107,6 +107,7 @@ class SyncerLifecycle:
             wire_version=self._wire_version,
             checks_claims=self._local.saves_allotment,
             gate=lambda roster: self._chain.election.begin_append(term, self._now, roster=roster),
+            seed=self._local.jitter,
             standbys=self._chain.election.standbys if self._local.uses_collectors else None,
         )
         return SyncerMachine(term_info, self._rules, ledger)

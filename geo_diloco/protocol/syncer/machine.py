@@ -86,6 +86,7 @@ from geo_diloco.protocol.syncer.entries import AmendmentQueue, EntryFactory, Ent
 from geo_diloco.protocol.syncer.evaluation import EvaluationSchedule
 from geo_diloco.protocol.syncer.fleet import FleetView, learner_views
 from geo_diloco.protocol.syncer.inbox import Inbox, InboxItem
+from geo_diloco.protocol.syncer.lottery import Lottery
 from geo_diloco.protocol.syncer.membership import Member, Membership
 from geo_diloco.protocol.syncer.open_rounds import OpenRounds
 from geo_diloco.protocol.syncer.released.planner import Planner
@@ -138,7 +139,8 @@ class SyncerMachine:
         self._stop_rule = StopRule(rules, stretch_of(ledger.amended))
         self.amendment_queue = AmendmentQueue(term_info.run, manifest_rules, ledger, self._stop_rule)
         self._evaluation_schedule = EvaluationSchedule(rules.evaluation)
-        self.delegation = Delegation(ledger, self._membership, rests=rules.policies.rests_learners)
+        lottery = Lottery(f"{term_info.seed}/{term_info.term}") if rules.policies.draws_panels else None
+        self.delegation = Delegation(ledger, self._membership, lottery, rests=rules.policies.rests_learners)
         self.audit_panel = AuditPanel()
         self.deadline: MonoMs | None = None
 
@@ -369,7 +371,7 @@ class SyncerMachine:
             if self._closing.has_begun or audit.fragment in self._inbox.collector_of:
                 self._weight_policy.screen.auditor.cancel()
             else:
-                requests = self.audit_panel.open(audit, self.delegation.auditors(), now)
+                requests = self.audit_panel.open(audit, self.delegation.auditors(audit), now)
                 effects += [self._send(peer, request) for peer, request in requests.items()]
         return self._collectors.route(effects, now)
 
@@ -727,6 +729,8 @@ class SyncerMachine:
         return [*effects, Evaluate(self._ledger.seq)]
 
     def _record_learner_loss(self, now: MonoMs) -> list[Effect]:
+        if requests := self.delegation.ask_more_if_disputed(now):
+            return requests
         result = self.delegation.conclude(now)
         if result is None:
             return []

@@ -251,6 +251,10 @@ class Membership:
     def num_waiting(self) -> int:
         return len(self._waiting)
 
+    @property
+    def num_connected_learners(self) -> int:
+        return sum(each.connected and each.is_active for each in self._members.values())
+
     def __getitem__(self, peer: PeerId) -> Member:
         return self._members[peer]
 

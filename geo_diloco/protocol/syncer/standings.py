@@ -78,6 +78,10 @@ class Standings:
         row = self._table.get(peer)
         return not self._is_active or (row is not None and row.has_record and row.state == "accepted")
 
+    @property
+    def has_any_record(self) -> bool:
+        return self._table.has_established
+
     def factor(self, peer: PeerId) -> float:
         """Return the factor in (0, 1] by which a learner's standing scales its merge weight."""
         if not self.is_offender(peer):

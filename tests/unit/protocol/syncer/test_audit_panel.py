@@ -109,7 +109,7 @@ def test_a_collector_is_not_asked_to_audit_on_its_cpu():
     syncer = GpuRounds(2).syncing.core._syncer
     syncer._inbox.collector_of[0] = PEERS[7]
     assert not syncer._route([Audit(0, ())], 0)
-    assert [each.to for each in syncer._route([Audit(1, ())], 0)] == PEERS[:2]
+    assert sorted(each.to for each in syncer._route([Audit(1, ())], 0)) == PEERS[:2]
 
 
 def test_an_auditor_does_not_count_as_silent():

@@ -15,10 +15,10 @@ from geo_diloco.protocol.syncer.membership import Membership
 class Fleet:
     """Learners "0", "1" and so on, fastest first. An offer of None stands for a released learner."""
 
-    def __init__(self, *offers):
+    def __init__(self, *offers, lottery=None):
         self.ledger = Ledger()
         self.members = Membership(8, checks_claims=False, cadence=None)
-        self.delegation = Delegation(self.ledger, self.members)
+        self.delegation = Delegation(self.ledger, self.members, lottery)
         self.delegation.is_wanted = True
         texts = dict.fromkeys(("layout_digest", "host", "software", "address", "proof"), "")
         counts = {"step": 1, "tokens": 1}
