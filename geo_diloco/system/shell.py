@@ -14,8 +14,10 @@ _SINGLE_QUOTE = re.compile("['\u2018-\u201b]")
 
 
 def quote(text: str) -> str:
-    if sys.platform != "win32":
-        return shlex.quote(text)
+    return powershell_quote(text) if sys.platform == "win32" else shlex.quote(text)
+
+
+def powershell_quote(text: str) -> str:
     if _PLAIN.fullmatch(text):
         return text
     doubled = _SINGLE_QUOTE.sub(r"\g<0>\g<0>", text)

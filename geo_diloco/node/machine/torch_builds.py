@@ -9,9 +9,8 @@ from dataclasses import dataclass
 import torch
 
 from geo_diloco import system
+from geo_diloco.version import TORCH_VERSION as TORCH_VERSION
 
-TORCH_VERSION = "2.13.0"
-"""The version in constraints.txt. Other versions have other builds."""
 ROCM_BUILD = "rocm7.2"
 XPU_BUILD = "xpu"
 _INDEX_OPTION = "--index-url https://download.pytorch.org/whl/"

@@ -1,0 +1,106 @@
+"""The command lines that take a volunteer's machine from nothing into a run.
+
+They install this package from where this copy of it came, which its installer has recorded as PEP 610 describes.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import shlex
+from collections.abc import Callable
+from dataclasses import dataclass
+from importlib import metadata
+
+from geo_diloco.system.shell import powershell_quote
+from geo_diloco.version import PYTHON_VERSION, TORCH_VERSION
+
+_PUBLIC_URL = re.compile(r"https?://[\w.-]+(:\d+)?/[\w.~%+/-]+", re.ASCII)
+"""It has no room for a user, a password or a signed query."""
+_HEX = re.compile(r"[0-9a-f]{40,64}")
+_RELEASED_WHEEL = re.compile(r"https://github\.com/([\w.-]+/[\w.-]+)/releases/download/(v[\w.-]+)/[^/]+")
+"""`.github/workflows/package.yml` publishes an image beside each of these."""
+_UV_INSTALL = f"tool install --python {PYTHON_VERSION} --torch-backend auto --with pip --with torch=={TORCH_VERSION}"
+"""uv finds the build of torch for the machine's GPU, or for none. pip is there for the remedies that name it."""
+_DOCKER_RUN = "docker run --rm -it --gpus all --stop-timeout 30 -v geo-diloco:/var/lib/geo-diloco"
+_BUILT_IMAGE = "geo-diloco-learner"
+
+
+@dataclass(frozen=True)
+class PackageSource:
+    """Where anybody can get this package."""
+
+    requirement: str
+    """The argument for an installer."""
+    build_context: str = ""
+    """The argument for `docker build`, if the source is a repository."""
+    image: str = ""
+
+
+def join_commands(invite: str) -> dict[str, str]:
+    """Return a command line for each kind of machine, by its label. A volunteer replaces NAME in it.
+
+    If this package came from a folder or a private address, the only line assumes that it is installed.
+    """
+    try:
+        record = metadata.distribution("geo-diloco").read_text("direct_url.json")
+    except metadata.PackageNotFoundError:
+        record = None
+    return commands_from(public_source(record or "{}"), invite)
+
+
+def public_source(record: str) -> PackageSource | None:
+    """Return the source that the text of a `direct_url.json` names, unless it is local or needs credentials."""
+    try:
+        fields = json.loads(record)
+        url = fields["url"]
+        if not _PUBLIC_URL.fullmatch(url) or "subdirectory" in fields:
+            return None
+        if "vcs_info" in fields:
+            return _repository(url, fields["vcs_info"]["commit_id"])
+        return _archive(url, fields["archive_info"].get("hashes", {}).get("sha256", ""))
+    except (ValueError, KeyError, TypeError, AttributeError):
+        return None
+
+
+def _repository(url: str, commit: str) -> PackageSource | None:
+    if not _HEX.fullmatch(commit):
+        return None
+    context = f"{url.rstrip('/').removesuffix('.git')}.git#{commit}"  # Docker knows a repository by its suffix
+    return PackageSource(f"git+{url}@{commit}", build_context=context)
+
+
+def _archive(url: str, sha256: str) -> PackageSource:
+    requirement = f"{url}#sha256={sha256}" if _HEX.fullmatch(sha256) else url
+    release = _RELEASED_WHEEL.fullmatch(url)
+    image = f"ghcr.io/{release[1].lower()}:{release[2]}" if release else ""
+    return PackageSource(f"geo-diloco @ {requirement}", image=image)
+
+
+def commands_from(source: PackageSource | None, invite: str) -> dict[str, str]:
+    """Like `join_commands`, for a given source. A line can be run again, and then installs nothing."""
+    arguments = _arguments(invite, shlex.quote)
+    if source is None:
+        return {"With geo-diloco installed": f"geo-diloco join {arguments}"}
+    posix = [
+        "python3 -m venv ~/.geo-diloco-uv",
+        "~/.geo-diloco-uv/bin/pip install -q uv",
+        f"~/.geo-diloco-uv/bin/uv {_UV_INSTALL} {shlex.quote(source.requirement)}",
+        f"~/.local/bin/geo-diloco join {arguments}",
+    ]
+    windows = [
+        "py -m pip install -q uv",
+        f"py -m uv {_UV_INSTALL} {powershell_quote(source.requirement)}",
+        f"& $HOME\\.local\\bin\\geo-diloco join {_arguments(invite, powershell_quote)}",
+    ]
+    commands = {"Linux or macOS": " && ".join(posix), "Windows PowerShell": "; ".join(windows)}
+    if source.image:
+        commands["Docker"] = f"{_DOCKER_RUN} {source.image} {arguments}"
+    elif source.build_context:
+        build = f"docker build -t {_BUILT_IMAGE} -f examples/rented/Dockerfile {shlex.quote(source.build_context)}"
+        commands["Docker"] = f"{build} && {_DOCKER_RUN} {_BUILT_IMAGE} {arguments}"
+    return commands
+
+
+def _arguments(invite: str, quote: Callable[[str], str]) -> str:
+    return f"{quote(invite)} --volunteer --name NAME"
