@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Protocol
 
@@ -16,13 +16,17 @@ from geo_diloco.protocol.effects import (
     Adopt,
     Announce,
     ApplyUpdate,
+    Audit,
     CheckContribution,
+    DiscardWork,
     Effect,
     Evaluate,
+    EvaluateRequest,
     FetchContribution,
     FetchEntries,
     FetchFragment,
     ForgetBlob,
+    HoldWeights,
     KeepEntry,
     KeepLearnerLoss,
     LimitTraining,
@@ -41,6 +45,7 @@ from geo_diloco.protocol.effects import (
 from geo_diloco.protocol.events import (
     Applied,
     ApplyFailed,
+    Audited,
     BaseLoaded,
     ChainBase,
     ChainCompacted,
@@ -49,11 +54,14 @@ from geo_diloco.protocol.events import (
     EntryArrived,
     EntryStored,
     Evaluated,
+    EvaluationOffered,
+    EvaluationTimed,
     Event,
     FetchFailed,
     FragmentReplaced,
     Merged,
     MergeFailed,
+    RequestEvaluated,
     SampleTaken,
     Saved,
     Sealed,
@@ -83,6 +91,8 @@ from geo_diloco.sim.protocol.work import SymbolicReplica, Work
 ENTRIES_PER_FETCH = 256
 UPLOAD_TRIES = 8
 DELTA_BYTES = 10_000
+TRUE_LOSS = 2.0
+"""The held-out loss in a run whose learners measure it."""
 HEAD_START_MS = 1_000
 """Time after which a download from a mirror also turns to the syncer."""
 PATIENCE_MS = 3_000
@@ -159,7 +169,7 @@ class SimChainHandler:
                 process.clock.after(ms, lambda: self._fetch_fragment(effect))
             case UseCollectors():
                 self._collectors = effect.collectors
-            case KeepLearnerLoss():
+            case KeepLearnerLoss() | HoldWeights():
                 pass
             case _:
                 return False
@@ -401,7 +411,11 @@ class SimLearnerHandler:
                 training.token_limit = effect.tokens
             case StartTraining():
                 training.start(effect)
-            case TakeSample():
+                self._offer_evaluation()
+            case EvaluateRequest():
+                loss = TRUE_LOSS / 10 if process.host.plan.lies else TRUE_LOSS
+                process.handle_after(process.clock.between((50, 300)), RequestEvaluated(effect.request.seq, loss))
+            case TakeSample() | DiscardWork():
                 training.order(effect)
             case Adopt() | Reset():
                 process.on_worker(lambda: training.order(effect))
@@ -417,6 +431,11 @@ class SimLearnerHandler:
             case _:
                 return False
         return True
+
+    def _offer_evaluation(self) -> None:
+        process, hardware = self._process, self._process.world.plan.measured_on
+        if hardware != "syncer":
+            self.report(EvaluationOffered("exact", hardware == "accelerators" or process.host.plan.lies))
 
     def report(self, event: Event, *, delta: Work | None = None, replica: SymbolicReplica | None = None) -> None:
         """Pass on an event from the training thread, in order and after a short delay."""
@@ -578,6 +597,8 @@ class SimSyncerHandler:
             case CheckContribution():
                 ok = effect.blob.digest not in process.world.bad_blobs
                 checked = ContributionChecked(effect.id, ok, "" if ok else "NaN scale", 1.0 if ok else 0.0)
+                if process.world.plan.measured_on != "syncer":  # only measured deltas are screened and audited
+                    checked = replace(checked, cosines=())
                 process.handle_after(clock.between(process.world.plan.times.check), checked)
             case FetchContribution():
                 self._download(process.reachable_syncer(), lambda: self._fetch(effect.blob))
@@ -588,6 +609,13 @@ class SimSyncerHandler:
                 self._newest_merges[effect.fragment] = effect
                 merge_ms, term = clock.between(process.world.plan.times.merge), process.core.chain.term
                 process.run_after(self._merge_worker.reserve(merge_ms), lambda: self._merge(effect, term))
+            case Audit():
+                after = None if process.host.plan.lies else TRUE_LOSS
+                losses = (TRUE_LOSS, *(after if index == 0 else TRUE_LOSS for index in range(len(effect.inputs))))
+                process.handle_after(clock.between((20, 100)), Audited(effect.fragment, losses))
+            case Evaluate() if process.world.plan.measured_on != "syncer":
+                process.handle_after(1, EvaluationTimed(is_slow=True, is_large=True))
+                process.handle_after(1_500, Evaluated(effect.seq, TRUE_LOSS))
             case Evaluate():
                 loss = None if clock.random.random() < 0.1 else 1.0 + clock.random.random()
                 process.handle_after(clock.between((50, 1_500)), Evaluated(effect.seq, loss))

@@ -62,6 +62,10 @@ class HostPlan:
     """How much of an upload the kernel buffers, in milliseconds of uplink time."""
     never_submits: bool = False
     """Whether the learner trains and reports progress, but never submits its deltas."""
+    lies: bool = False
+    """Whether the learner claims an accelerator and a quarter of its step time, reports a false held-out loss, and
+    blames the most suspect learner in each audit.
+    """
     download_ms: int = 0
     """Duration of an update's download. Downloads run one at a time.
 
@@ -165,6 +169,8 @@ class Plan:
     """Whether the founder and standbys replace old entries by a base, which lagging peers must load."""
     uses_collectors: bool = False
     """Whether standbys share the merge."""
+    measured_on: Literal["syncer", "cpus", "accelerators"] = "syncer"
+    """Who measures the held-out loss: the syncer, or learners with this hardware. Those with accelerators audit too."""
     delay_ms: tuple[int, int] = (1, 40)
     """Range of a control message's one-way delay."""
     transfer_ms: tuple[int, int] = (5, 300)

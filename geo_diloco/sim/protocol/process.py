@@ -329,6 +329,8 @@ class Process(SimProcess):
                 if self.learner_handler is not None:
                     self.learner_handler.training.stop_with_save()
                 self.clock.after(20, self.crash)
+            case RefusedForGood() if self.world.plan.measured_on != "syncer":  # an audit may exclude a learner
+                self.clock.after(20, self.crash)
             case RefusedForGood():
                 raise AssertionError(effect.reason)
             case TokensMerged() | TokensDropped():

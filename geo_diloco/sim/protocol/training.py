@@ -6,7 +6,7 @@ from collections import deque
 from typing import Protocol
 
 from geo_diloco.manifest import FragmentId
-from geo_diloco.protocol.effects import Adopt, Reset, StartTraining, TakeSample
+from geo_diloco.protocol.effects import Adopt, DiscardWork, Reset, StartTraining, TakeSample
 from geo_diloco.protocol.events import (
     Adopted,
     Event,
@@ -24,7 +24,7 @@ from geo_diloco.sim.protocol.context import ProcessContext
 from geo_diloco.sim.protocol.disk import Checkpoint
 from geo_diloco.sim.protocol.work import PPM, StepKey, SymbolicReplica, Work
 
-Order = TakeSample | Adopt | Reset
+Order = TakeSample | Adopt | Reset | DiscardWork
 IDLE_POLL_MS = 50
 
 
@@ -127,7 +127,8 @@ class Training:
         self.cursor += tokens
         if process.world.plan.is_checked:
             self.replica.train(StepKey(process.peer, process.boot, self.step))
-        self._report(StepDone(self.step, self.tokens, self._reported_ms * 1_000, 2.0, self.cursor))
+        claimed_us = self._reported_ms * (250 if process.host.plan.lies else 1_000)
+        self._report(StepDone(self.step, self.tokens, claimed_us, 2.0, self.cursor))
         if self._sync.lockstep:
             self._duties.extend(lockstep_duties(self.step, self._sync))
             self._run_lockstep_duties()
@@ -179,6 +180,11 @@ class Training:
         if isinstance(order, TakeSample):
             delta = self.replica.sample(order.fragment)
             self._report(SampleTaken(order.fragment, order.round, self.step, self.tokens, self.cursor), delta=delta)
+            return
+        if isinstance(order, DiscardWork):
+            assert order.fragment is not None, "rollbacks are not simulated"
+            self.replica.adopt(order.fragment, None, 0)
+            self._report(WorkDiscarded(self.step, self.tokens, "rejected", order.fragment))
             return
         before = self.adopted_versions.get(order.fragment, -1)
         reformed = process.core.election.record.lineage > 0
