@@ -420,6 +420,8 @@ class SyncSpec:
 
     If unset, `start` finds those that training changes.
     """
+    places: int = field(default=0, metadata=OPTIONAL, repr=False)
+    """The most learners that take part at once. Further ones wait for a place. 0 sets no limit."""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -94,6 +94,7 @@ class Changes:
     """The complete new list."""
     cooldown_from: int | None = _amendable("cooldown", since="0.14.0", ge=0, le=1 << 62)
     """Only `finish` and `extend` set this."""
+    places: int | None = _amendable("sync", since="0.15.0", ge=0, le=1 << 16)
     restore: int | None = dataclasses.field(default=None, metadata=OPTIONAL, repr=False)
     """In an extension: the founder's snapshot from which the run goes on."""
 

@@ -529,6 +529,8 @@ class RunStatus(_StatusModel):
     amended: list[AmendmentInfo] = []
     access: AccessInfo | None = None
     learners: list[LearnerInfo] = []
+    places: int | None = None  # the most learners at once; None without a limit
+    num_waiting: int = 0  # on the syncer: the machines that wait for a place
     standings: list[StandingInfo] = []
     rounds: list[RoundInfo] = []
     waiting: list[WaitInfo] = []
@@ -692,6 +694,7 @@ def build_status(
         rules=rule_infos(core.rules, core.amended),
         amended=[AmendmentInfo(number=each.number, seq=each.seq, order=each.order) for each in core.amended],
         learners=learner_infos(core),
+        places=core.rules.sync.places or None,
         contributors=top_contributors((each for each in core.contributors if each.peer not in present), {}),
         credit=credit_info(core.contributors),
         curve=loss_curve(core.heldout, core.totals),
