@@ -107,11 +107,14 @@ def _folder_of(run: str, snapshot: str | None) -> Path:
 
 def _next_stage(asked: RunRequest, folder: Path, path: Path) -> tuple[RunRequest, RunManifest]:
     """Return the request that names the earlier run's model, and that run's settings."""
-    from geo_diloco.node.folder.rundir import RunDir
+    from geo_diloco.node.folder.rundir import RunDir, read_manifest
+    from geo_diloco.protocol.access import is_run_open
+    from geo_diloco.runtime.storage.policy import PolicyStore
     from geo_diloco.tools.admin.stages import amended_manifest, with_earlier_data
 
     earlier = amended_manifest(RunDir(folder), _note)
-    is_private = earlier.admission == "token"
+    founded = read_manifest(RunDir(folder))
+    is_private = not is_run_open(founded, PolicyStore(founded, folder).current)
     if is_private and not asked.private:  # a public run would hand its model to anyone
         _note("the earlier run is private, so this one is too")
     request = with_earlier_data(asked, earlier)

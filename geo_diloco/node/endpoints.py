@@ -51,7 +51,7 @@ from geo_diloco.runtime.server.app import HttpServer
 from geo_diloco.runtime.server.responses import Refusal
 from geo_diloco.runtime.transfer.context import TransferContext
 from geo_diloco.runtime.transfer.sources import SourcePool
-from geo_diloco.runtime.wire.releases import RunFeature, newest_feature
+from geo_diloco.runtime.wire.releases import MADE_PRIVATE, RunFeature, newest_feature
 from geo_diloco.runtime.wire.samples import Sample, SamplesInfo
 from geo_diloco.runtime.wire.signed import Order, Signed, open_amendment
 from geo_diloco.runtime.wire.status import RunStatus, build_status, epoch_of
@@ -179,6 +179,8 @@ class Endpoints:
 
     def _newest_feature(self) -> RunFeature | None:
         manifest = self._ctx.manifest
+        if self._ctx.policy.current.is_made_private:
+            return MADE_PRIVATE
         if not self.has_begun:
             return newest_feature(manifest, manifest.rules(), ())
         core = self._node.core

@@ -5,10 +5,10 @@ A policy is complete, not a difference: the one with the highest serial applies,
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Literal
 
-from geo_diloco.manifest import PeerId, RunManifest
+from geo_diloco.manifest import OPTIONAL, PeerId, RunManifest
 from geo_diloco.protocol.reasons import Reason, Why
 
 AccessRole = Literal["viewer", "learner", "standby"]
@@ -66,6 +66,8 @@ class AccessPolicy:
 
     They first give up the syncer's role and their seats, while they can still vote.
     """
+    is_made_private: bool = field(default=False, metadata=OPTIONAL, repr=False)
+    """Whether the owner has closed a run that began as an open one. Use `is_run_open` to learn what a run is."""
 
     def revokes(self, peer: PeerId, invite: str = "") -> bool:
         return peer in self.revoked_peers or invite in self.revoked_invites
@@ -86,6 +88,11 @@ class AccessPolicy:
 
 def first_policy(manifest: RunManifest) -> AccessPolicy:
     return AccessPolicy(tls=manifest.tls, token_key=manifest.token_key)
+
+
+def is_run_open(manifest: RunManifest, policy: AccessPolicy) -> bool:
+    """Return whether anybody may read the run and train in it now, without an invite. `policy` is the one in force."""
+    return manifest.admission == "open" and not policy.is_made_private
 
 
 def why_not_policy(policy: AccessPolicy) -> Reason | None:

@@ -148,7 +148,14 @@ def _create_run(manifest: RunManifest, config: PeerConfig, *, quiet: bool) -> No
             map_state_if_needed(ctx, allocated_bytes=allocated)
             atomic_write(run_dir.layout, layout.to_json().encode())
             _start_from_theta_0(ctx, model)
-            check_served_corpus(manifest, ctx.assets, ctx.log, is_exposed=_is_exposed(config), data_dir=config.data_dir)
+            check_served_corpus(
+                manifest,
+                ctx.assets,
+                ctx.log,
+                is_exposed=_is_exposed(config),
+                data_dir=config.data_dir,
+                policy=ctx.policy.current,
+            )
             record_founder(ctx.run)
             atomic_write(run_dir.manifest, manifest.canonical_bytes())
     except BaseException:
@@ -252,7 +259,14 @@ def _resume(run_dir: RunDir, config: PeerConfig, *, quiet: bool) -> NodeContext:
     ctx = _open_context(run_dir, manifest, layout, config, quiet=quiet)
     try:
         map_state_if_needed(ctx)
-        check_served_corpus(manifest, ctx.assets, ctx.log, is_exposed=_is_exposed(config), data_dir=config.data_dir)
+        check_served_corpus(
+            manifest,
+            ctx.assets,
+            ctx.log,
+            is_exposed=_is_exposed(config),
+            data_dir=config.data_dir,
+            policy=ctx.policy.current,
+        )
         record_founder(ctx.run)
         if not restore_state(ctx):
             _restart_from_theta_0(ctx)

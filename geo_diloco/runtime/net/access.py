@@ -10,7 +10,7 @@ from collections.abc import Callable
 from geo_diloco.common.tables import put_newest
 from geo_diloco.errors import RefusedError
 from geo_diloco.manifest import PeerId, RunId, RunManifest
-from geo_diloco.protocol.access import AccessRole, Rights
+from geo_diloco.protocol.access import AccessRole, Rights, is_run_open
 from geo_diloco.runtime.storage.policy import PolicyStore
 from geo_diloco.runtime.wire.authorization import Principal
 from geo_diloco.runtime.wire.credentials import ROLES, Credential
@@ -65,7 +65,7 @@ class AccessControl:
         self, manifest: RunManifest, policy: PolicyStore, own: Principal, *, clock: Callable[[], float] = time.time
     ) -> None:
         self.policy, self.own = policy, own
-        self.is_private = manifest.admission == "token"
+        self._manifest = manifest
         self._owner, self._clock = manifest.founder, clock
         self._first_key = manifest.token_key
         if self.is_private and not self._first_key and own.credential and own.credential.grant is None:
@@ -77,6 +77,10 @@ class AccessControl:
     def without_roles(cls, own: Principal) -> AccessControl:
         """Admit everyone, for a server that belongs to no real run."""
         return cls(RunManifest(), PolicyStore(RunManifest()), own)
+
+    @property
+    def is_private(self) -> bool:
+        return not is_run_open(self._manifest, self.policy.current)
 
     def check(self, peer: PeerId, credential: Credential | None, needed: AccessRole = "viewer") -> Rights:
         """Return the rights of a peer that has proved its identity. Raises AccessDenied."""

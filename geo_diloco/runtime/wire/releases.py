@@ -63,8 +63,11 @@ FEATURES = (
         "kept snapshots", "0.14.0", lambda manifest, rules: rules.evaluation.keep_every or rules.evaluation.keep_at
     ),
     RunFeature("a weight of 0", "0.14.0", lambda manifest, rules: 0 in manifest.data.weights()),
+    RunFeature("a waiting list", "0.15.0", lambda manifest, rules: rules.sync.places),
 )
 """The features, oldest first. Add a row for each setting, entry or message that earlier releases would reject."""
+MADE_PRIVATE = RunFeature("its access policy", "0.15.0", lambda manifest, rules: True)
+"""Earlier releases can't read the policy of an open run that was made private."""
 
 
 def newest_feature(manifest: RunManifest, rules: RunRules, amended: Iterable[Amended] = ()) -> RunFeature | None:

@@ -50,12 +50,14 @@ from geo_diloco.node.machine.memory import available_memory, is_on_ram_disk
 from geo_diloco.node.resources.preflight import checked_layout
 from geo_diloco.node.resources.weights import parameters_in_files
 from geo_diloco.node.startup.consent import is_trusted
+from geo_diloco.protocol.access import is_run_open
 from geo_diloco.protocol.chain.series import CurveRow
 from geo_diloco.protocol.metrics import selected_metric, signed
 from geo_diloco.runtime.storage.archive import best_snapshot
 from geo_diloco.runtime.storage.assets import file_ref
 from geo_diloco.runtime.storage.description import read_description
 from geo_diloco.runtime.storage.disk import atomic_write
+from geo_diloco.runtime.storage.policy import PolicyStore
 from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.runtime.wire.invite_source import invite_text, is_indirect
 from geo_diloco.runtime.wire.status import RunStatus
@@ -256,7 +258,8 @@ def _add_report(draft: Path, weights: StoredWeights, manifest: RunManifest, log:
     status = _status_of(weights.folder, manifest)
     if not weights.is_final or status.samples is None:
         return
-    is_public = manifest.admission == "open" and all(part.serve for part in manifest.data.parts())
+    is_open = is_run_open(manifest, PolicyStore(manifest, weights.folder.root).current)
+    is_public = is_open and all(part.serve for part in manifest.data.parts())
     samples = status.samples if is_public or show_rows else status.samples.without_rows()
     report = report_of(status.model_copy(update={"samples": samples.model_copy(update={"best_snapshot": None})}))
     if report is None:

@@ -17,7 +17,7 @@ from geo_diloco.manifest import RunId
 from geo_diloco.node.addresses.invites import shareable
 from geo_diloco.node.folder.credentials import INVITES_FILE, LEARNER_INVITE_FILE, write_owner_invites
 from geo_diloco.node.folder.rundir import RunDir, disk_failures, read_manifest
-from geo_diloco.protocol.access import AccessPolicy, AccessRole
+from geo_diloco.protocol.access import AccessPolicy, AccessRole, is_run_open
 from geo_diloco.protocol.ballots import Roster
 from geo_diloco.protocol.messages import Found, Open, Reform, RosterChange
 from geo_diloco.runtime.discovery.contacts import Contacts
@@ -71,6 +71,10 @@ class OwnerFolder:
     @property
     def policy(self) -> AccessPolicy:
         return self.store.current
+
+    @property
+    def is_run_open(self) -> bool:
+        return is_run_open(self.manifest, self.policy)
 
     def template(self) -> Invite:
         """Return an invite that grants no rights, as the basis for new invites.

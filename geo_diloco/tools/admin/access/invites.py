@@ -35,7 +35,7 @@ def create_invite(
         run, generation = owner.run, owner.policy.generation
         secret, grant = issue_grant(run.identity, run.run, role=role, name=name, expires=expiry, generation=generation)
         owner.record(grant)
-        if owner.manifest.admission != "token" and (role == "viewer" or (role == "learner" and expiry)):
+        if owner.is_run_open and (role == "viewer" or (role == "learner" and expiry)):
             notes.append("this run is open: anyone who knows its address can train, even without a valid invite")
         invite = replace(owner.template(), secret=secret, grant=grant).to_string()
         return {"invite": invite, **asdict(owner.invites[-1]), "notes": notes}
@@ -53,7 +53,7 @@ def access(
         policy = owner.policy
         return result | {
             "serial": policy.serial,
-            "admission": owner.manifest.admission,
+            "admission": "open" if owner.is_run_open else "token",
             "tls": policy.tls,
             "roles": bool(policy.token_key),
             "generation": policy.generation,
@@ -76,7 +76,7 @@ async def _rotate(owner: OwnerFolder, *, keep_connected: bool) -> dict[str, Any]
         state = await publisher.publish(policy)
     invite, learner_invite = owner.save()
     notes = ["check the kept peers, and `geo-diloco revoke` any that you do not know"] if policy.kept else []
-    if owner.manifest.admission != "token":
+    if owner.is_run_open:
         notes.append("this run is open: anyone who knows its address can still train")
     return publisher.outcome(state, notes) | {
         "invite": invite,
@@ -90,7 +90,7 @@ async def _enable(owner: OwnerFolder, *, tls: bool, roles: bool) -> dict[str, An
     async with publishing(owner) as publisher:
         policy, notes = owner.policy, []
         if roles and not policy.token_key:
-            if owner.manifest.admission == "token":
+            if not owner.is_run_open:
                 policy = replace(policy, token_key=token_key(owner.token(0)))
                 notes.append("roles are now on; the old invite keeps all rights until `geo-diloco rotate-token`")
             else:

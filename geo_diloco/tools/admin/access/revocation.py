@@ -173,6 +173,6 @@ def _rejoin_notes(owner: OwnerFolder, rights: Rights | None, *, is_peer: bool) -
         notes.append(f"it can return under a new identity until you also revoke its invite, {rights.name!r}")
     elif is_peer and (rights is None or rights.role == "standby"):
         notes.append("its invite still admits a new identity; `geo-diloco rotate-token RUN_DIR` ends all invites")
-    if owner.manifest.admission != "token":
-        notes.append('this run is open, so anyone can return as a new learner; only admission = "token" prevents that')
+    if owner.is_run_open:
+        notes.append("this run is open, so anyone can return as a new learner; `rotate-token --private` prevents that")
     return notes
