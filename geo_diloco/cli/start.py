@@ -24,6 +24,7 @@ from geo_diloco.cli.monitor.dashboard import DashboardFlag, DashboardListen, opt
 from geo_diloco.cli.monitor.notices import keep_talking
 from geo_diloco.cli.options import peer_config, say
 from geo_diloco.cli.runs import OWNER, locate
+from geo_diloco.common.join_command import join_commands
 from geo_diloco.common.machine_settings import SETTINGS
 from geo_diloco.errors import GeoDilocoError, RunDirError
 from geo_diloco.system import quote
@@ -327,12 +328,22 @@ def _print_text(info: FounderInfo, *, detach: bool) -> None:
     if info.learner_invite:
         say("that is the learner invite, which you can share. A standby (join --relay or --announce) needs the full")
         say(f"invite; keep it private, because its holders can become the syncer. It is in {info.run_dir}/invite.txt\n")
+        if not (info.own_data or is_loopback(info.http)):
+            _print_volunteer_commands()
     else:
         say("that is the full invite: its holders can become the syncer, so share it only with people you trust\n")
     if detach:
         say("this command returns once a standby has a copy of the run, and has taken it over")
     say("Ctrl-C hands the run over to a standby. Without one, the run waits until you resume it with")
     say(f"  geo-diloco start {folder}")
+
+
+def _print_volunteer_commands() -> None:
+    commands = join_commands("INVITE")
+    if len(commands) > 1:  # otherwise it is the line above
+        say("volunteers who have not installed geo-diloco run one of these, with the learner invite and their name:\n")
+        for label, command in commands.items():
+            say(f"{label}:\n  {command}\n")
 
 
 def _run_state(info: FounderInfo) -> str:

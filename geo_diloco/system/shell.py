@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import platform
 import re
 import shlex
 import sys
@@ -26,6 +27,14 @@ def powershell_quote(text: str) -> str:
 
 def command_line(arguments: Iterable[str]) -> str:
     return " ".join(map(quote, arguments))
+
+
+def python_command() -> str:
+    """Return what a user types to run this Python."""
+    python = quote(sys.executable)
+    if platform.system() == "Windows" and python != sys.executable:
+        return f"& {python}"  # PowerShell runs a quoted path only after its call operator
+    return python
 
 
 def command_arguments() -> list[str]:

@@ -3,6 +3,7 @@
 import json
 import shlex
 from importlib import metadata
+from pathlib import Path
 
 import pytest
 
@@ -40,8 +41,8 @@ def test_a_wheel_is_named_with_its_digest_and_only_a_released_one_has_an_image()
 @pytest.mark.parametrize(
     ("url", "fields"),
     [
-        ("file:///srv/checkout", {"dir_info": {"editable": True}}),
-        ("file:///srv/checkout", GIT),
+        (Path.cwd().as_uri(), {"dir_info": {"editable": True}}),
+        (Path.cwd().as_uri(), GIT),
         ("ssh://git@example.org/repo.git", GIT),
         ("https://user:secret@example.org/repo.git", GIT),
         ("https://example.org/a.whl?signature=secret", WHEEL),
@@ -50,6 +51,7 @@ def test_a_wheel_is_named_with_its_digest_and_only_a_released_one_has_an_image()
         ("https://example.org/repo", {"vcs_info": None}),
         (None, GIT),
     ],
+    ids=["folder", "local git", "ssh", "password", "signed", "odd url", "odd commit", "no commit", "no url"],
 )
 def test_a_local_private_or_odd_source_is_not_shown(url, fields):
     assert commands(url, fields) == PLAIN

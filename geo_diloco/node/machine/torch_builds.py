@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import platform
-import sys
 from dataclasses import dataclass
 
 import torch
 
-from geo_diloco import system
+from geo_diloco.system.shell import python_command
 from geo_diloco.version import TORCH_VERSION as TORCH_VERSION
 
 ROCM_BUILD = "rocm7.2"
@@ -59,7 +58,4 @@ def _is_installed(tag: str) -> bool:
 
 def _install_command(tag: str) -> str:
     """Return the command for this environment. Without the tag in the version, pip would keep the installed build."""
-    python = system.quote(sys.executable)
-    if platform.system() == "Windows" and python != sys.executable:
-        python = f"& {python}"  # PowerShell runs a quoted path only after its call operator
-    return f"{python} -m pip install torch=={TORCH_VERSION}+{tag} {_INDEX_OPTION}{tag}"
+    return f"{python_command()} -m pip install torch=={TORCH_VERSION}+{tag} {_INDEX_OPTION}{tag}"
