@@ -14,8 +14,8 @@ from geo_diloco.models.builder import build_skeleton, run_layout
 from geo_diloco.models.hub import is_public
 from geo_diloco.models.lora import lora_config_text
 from geo_diloco.models.pretrained import context_length
-from geo_diloco.node.resources.estimates import estimate
-from geo_diloco.node.resources.fitting import cpu_micro_batch
+from geo_diloco.node.resources.estimates import can_spare_disk, disk_bytes, estimate
+from geo_diloco.node.resources.fitting import can_keep_masters_on_host, cpu_micro_batch
 from geo_diloco.node.resources.training_memory import ModelMemory, Workload
 from geo_diloco.numerics.fragments import Layout
 from geo_diloco.planning.plan import RunPlan, mbit_of
@@ -23,6 +23,9 @@ from geo_diloco.planning.recipes.manifest_text import epochs_text
 from geo_diloco.planning.recipes.recipe import Recipe
 from geo_diloco.planning.request import RunRequest
 from geo_diloco.planning.rules.quality import FACTOR_MAX
+
+SMALL_STATE_BYTES = 2 * 10**9
+"""A model whose weights and optimizer state are smaller fits any machine with a GPU."""
 
 
 def init_lines(request: RunRequest, plan: RunPlan) -> list[str]:
@@ -126,13 +129,29 @@ def _needs_lines(recipe: Recipe) -> list[str]:
         f"learner {size_text(learner_memory)} and {size_text(learner_disk)}, plus the data cache"
     )
     if recipe.on_gpu:
-        return [needs, f"  {_gpu_summary(manifest, layout, recipe.gpus or 1)}"]
+        lines = [needs, f"  {_gpu_summary(manifest, layout, recipe.gpus or 1)}"]
+        return lines if (recipe.gpus or 1) > 1 else lines + _small_machine_lines(manifest, layout, learner_memory)
     memory = ModelMemory(manifest, layout)
     if not memory.has_large_base or manifest.script is not None:
         return [needs]
     streamed = Workload(rows=manifest.data.batch_size, micro_batch=1, checkpointing=True, streamed=True)
     least = learner.memory_bytes - learner.device_bytes + memory.training_bytes(streamed)
     return [needs, f"  a learner with less memory streams the base, and then needs {size_text(least)}"]
+
+
+def _small_machine_lines(manifest: RunManifest, layout: Layout, learner_memory: int) -> list[str]:
+    """Say how far `join` can go down, unless any machine with a GPU has room for the model."""
+    memory = ModelMemory(manifest, layout)
+    if not can_keep_masters_on_host(manifest) or memory.trained_state_bytes < SMALL_STATE_BYTES:
+        return []
+    least = Workload(rows=1, micro_batch=1, is_half=True, checkpointing=True, on_cpu=False, host_masters=True)
+    card = size_text(memory.training_bytes(least))
+    main = size_text(learner_memory + memory.host_masters_bytes())
+    lines = [f"  a slower one with its master weights in main memory needs {card} on its GPU and {main} of memory"]
+    if can_spare_disk(manifest):
+        disk = size_text(disk_bytes(manifest, layout, "learner", PeerConfig(), checkpoints=1))
+        lines.append(f"  one that keeps a single checkpoint needs {disk} of disk")
+    return lines
 
 
 def _gpu_summary(manifest: RunManifest, layout: Layout, ranks: int) -> str:

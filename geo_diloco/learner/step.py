@@ -810,6 +810,7 @@ class Learner:
     def _save_if_due(self, now: float, every: float) -> float:
         """Return the seconds that it took."""
         is_due = every > 0 and now - self._saved_at >= max(every, self._save_interval_s)
+        is_due |= getattr(self._port, "wants_save", False)  # only a real node has a disk
         if not is_due or self.finished or self._port.is_saving:
             return 0.0
         write_s = self._port.estimate_save_s(self._state_bytes()) if self._writes_shards else None

@@ -40,11 +40,12 @@ class TrainingState:
         layout: Layout,
         *,
         weights: Callable[[MasterWeights, Layout], Weights] | None = None,
+        masters: MasterWeights | None = None,
     ) -> None:
         """Raises LayoutError if the model is not the run's."""
         self.model, self.layout = model, layout
         self.optimizers = tuple(optimizers) if isinstance(optimizers, Sequence) else (optimizers,)
-        self.masters = MasterWeights(layout.bind(model), self.optimizers)
+        self.masters = masters or MasterWeights(layout.bind(model), self.optimizers)
         self.tensors = self.masters.tensors
         self._synchronised = ModelBuffers(model, layout)
         parameters = (weights or partial(local_weights, model=model))(self.masters, layout.without_buffers())

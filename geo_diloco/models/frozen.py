@@ -52,6 +52,8 @@ class Placement:
     streaming: Streaming | None = None
     replicas: int = 1
     """With FSDP, how many groups of ranks each shard a whole copy."""
+    host_masters: bool = False
+    """Whether the master weights and the optimizer's state stay in main memory."""
 
 
 class FrozenLinear(nn.Linear):

@@ -8,6 +8,7 @@ from functools import cached_property
 
 from geo_diloco.common.observability import EventLog
 from geo_diloco.config import PeerConfig
+from geo_diloco.learner.checkpoint.store import CHECKPOINTS_MAX
 from geo_diloco.manifest import RunManifest
 from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.node.resources.disk import DiskMonitor, keeps_history
@@ -51,13 +52,18 @@ class NodeContext:
     """The chain position at which `outer` was loaded; None for a run that is not founded yet."""
     invite: Invite | None = None
     """The invite that this peer joined with; None for the founder."""
+    checkpoints_max: int = CHECKPOINTS_MAX
+    """The most checkpoints that a learner has on disk at once."""
 
     def __post_init__(self) -> None:
         self.run = self.manifest.run_id()
         self.trains = self.kind == "learner"
         self.may_serve = self.kind == "syncer"
         grant = self.invite.grant if self.invite else None
-        self.may_elect = self.may_serve or (self.config.elector and not (grant and grant.role == "viewer"))
+        self.spares_disk = self.checkpoints_max < CHECKPOINTS_MAX
+        """Such a learner deletes updates that a new syncer might need from an elector, so it is none."""
+        offers_vote = self.config.elector and not self.spares_disk
+        self.may_elect = self.may_serve or (offers_vote and not (grant and grant.role == "viewer"))
         self.description = DescriptionStore(self.run_dir.root)
         self.policy = PolicyStore(self.manifest, self.run_dir.root)
         self.access = AccessControl(self.manifest, self.policy, self._principal())

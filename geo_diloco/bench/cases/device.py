@@ -122,7 +122,7 @@ def measure_device(
     size = size or ("10M" if on_cpu else "135M")
     manifest = _manifest(size, on_cpu=on_cpu)
     try:
-        plan = fit_learner(manifest, run_layout(manifest), wanted)
+        plan = fit_learner(manifest, run_layout(manifest), wanted, is_built_in=False)  # it has its own loops
     except ResourceError as error:
         raise ResourceError(error.problem, remedy="close other programs, or pass a smaller --size") from error
     config = wanted.model_copy(update=plan.settings())

@@ -37,7 +37,7 @@ class OptimizerState:
         """`weights` are the tensors that the optimizer updates: the parameters, or their float32 masters."""
         self._optimizer, self._prefix = optimizer, prefix
         self._weights = weights
-        names = {id(parameter): name for name, parameter in parameters.items()}
+        names = {id(tensor): name for name, tensor in (*parameters.items(), *weights.items())}
         optimized = [parameter for group in optimizer.param_groups for parameter in group["params"]]
         self._parameters = [(names.get(id(each), f"#{number}"), each) for number, each in enumerate(optimized)]
 

@@ -29,7 +29,7 @@ class SavedState:
         self._model, self._optimizers, self._masters = model, optimizers, masters
         self._registry = StateRegistry(optimizers)
         self._rank, self._world_size = 0, 1
-        self._device = next(iter(masters.tensors.values())).device
+        self._device = next(iter(masters.parameters.values())).device
         self.warnings: list[str] = []
         """What could not be restored exactly. The learner reports and clears these."""
 

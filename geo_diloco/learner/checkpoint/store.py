@@ -15,7 +15,7 @@ import json
 import shutil
 import uuid
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -32,6 +32,10 @@ from geo_diloco.learner.checkpoint.tensorfile import TensorFile, write_tensors
 
 KEPT = 2
 """The number of checkpoints kept: the newest, and one to fall back on."""
+CHECKPOINTS_MAX = KEPT + 1
+"""The most that are on disk at once, with the one that is being written. A learner that spares its disk has fewer."""
+SPARING_SWEEPS = 3
+"""Such a learner saves a checkpoint at the latest after so many sweeps, so that it can delete their updates."""
 COPY_BYTES_MAX = 64 << 20
 """State up to this size is copied and written in the background. Larger state is written from the live tensors."""
 _BLAKE3 = "blake3:"
@@ -113,6 +117,14 @@ def remove_checkpoint_drafts(folder: Path) -> None:
     """Delete the unfinished checkpoints that a killed process left behind."""
     for left in folder.glob(f".{_PREFIX}*"):
         shutil.rmtree(left, ignore_errors=True)
+
+
+def make_room(folder: Path, checkpoints: int) -> None:
+    """Delete the oldest checkpoints until there are at most so many, counting the next one."""
+    for old in _saved(folder)[::-1][checkpoints - 1 :]:
+        with suppress(OSError):
+            system.rename(old, folder / f".{old.name}")  # a crash must not leave a part of the only one
+    remove_checkpoint_drafts(folder)
 
 
 def seal_file(path: Path) -> str:

@@ -27,9 +27,11 @@ from geo_diloco.learner.distributed.learner import DistributedLearner
 from geo_diloco.learner.evaluation.measuring import PassSettings
 from geo_diloco.learner.evaluation.requested import offer_evaluation
 from geo_diloco.learner.evaluation.site import EvaluatingPeer, EvaluationSettings, site_evaluation
+from geo_diloco.learner.loop.host_masters import HostOptimizer, HostTrainingState, leave_masters_on_host
 from geo_diloco.learner.loop.loss_scaling import LoopPrecision
 from geo_diloco.learner.state.muon import MuonWithAdamW, hidden_matrices, make_muon
 from geo_diloco.learner.step import Learner
+from geo_diloco.learner.training_state import TrainingState
 from geo_diloco.manifest import InnerSpec
 from geo_diloco.models.frozen import Placement
 from geo_diloco.models.interrupts import StepInterrupted, checks_between_layers, layers_of
@@ -37,6 +39,7 @@ from geo_diloco.models.kernels import fast_kernels
 from geo_diloco.models.lora import quantize_base_
 from geo_diloco.models.loss import next_token_loss
 from geo_diloco.models.streaming import BaseStreamer, is_streamed
+from geo_diloco.numerics.fragments import Layout
 
 if TYPE_CHECKING:
     from torch.distributed.tensor import DTensor
@@ -76,6 +79,9 @@ class TrainingPeer(EvaluatingPeer, Protocol):
     ) -> nn.Module: ...
 
     def learner(self, model: nn.Module, optimizer: torch.optim.Optimizer) -> Learner: ...
+
+    def _learner_of(self, make_state: Callable[[Layout], TrainingState]) -> Learner:
+        """Like `learner`, for a state of another kind."""
 
     def data(self) -> Iterable[Tensor]: ...
 
@@ -133,11 +139,12 @@ def _train(peer: TrainingPeer, on_start: Callable[[], None]) -> TrainingSummary:
         enable_activation_checkpointing(model)
     if peer.config.compile and not is_streamed(model):
         compile_layers(model)
-    optimizer = make_optimizer(model, peer.manifest.inner)
-    learner = peer.learner(model, optimizer)
+    learner = _make_learner(peer, model)
+    optimizer = learner.optimizer
+    has_host_masters = isinstance(optimizer, HostOptimizer)
     if peer.config.compile and is_streamed(model):
         learner.warn("compile", "--compile is ignored, because a streamed base's layers can't be compiled")
-    precision = LoopPrecision(peer.device, peer.dtype)
+    precision = LoopPrecision(torch.device("cpu") if has_host_masters else peer.device, peer.dtype)
     if precision.scaler.is_enabled():
         learner.register_state("loss_scaler", precision.scaler)
     on_start()
@@ -146,6 +153,8 @@ def _train(peer: TrainingPeer, on_start: Callable[[], None]) -> TrainingSummary:
     learner._restart_step_clock()  # `on_start` may have waited for other learners
 
     def leave_float16() -> None:
+        if has_host_masters:  # first, or its 16-bit matrices would pass for frozen ones
+            cast("HostTrainingState", learner.state).use_float32()
         precision.use_float32(model)
         passes.halve_micro_batch()
         learner.warn("precision", "the model overflows float16; continuing in float32, which is slower")
@@ -185,6 +194,15 @@ def _train(peer: TrainingPeer, on_start: Callable[[], None]) -> TrainingSummary:
         seconds_inside=learner.seconds_inside,
         finish_reason=learner.finish_reason,
     )
+
+
+def _make_learner(peer: TrainingPeer, model: nn.Module) -> Learner:
+    inner = peer.manifest.inner
+    if not peer._placement.host_masters:
+        return peer.learner(model, make_optimizer(model, inner))
+    masters = leave_masters_on_host(model, peer.device, peer.dtype)
+    optimizer = HostOptimizer(make_optimizer(model, inner), masters)
+    return peer._learner_of(partial(HostTrainingState, model, optimizer))
 
 
 def _watching_steps(learner: Learner) -> AbstractContextManager[None]:
@@ -237,6 +255,8 @@ def _build_fitting_model(peer: TrainingPeer) -> nn.Module:
 
 
 def _build_model(peer: TrainingPeer) -> nn.Module:
+    if peer._placement.host_masters:
+        return peer.build_model(initialize=False)  # its weights become the masters
     options: dict[str, Any] = {"on_device": True} if peer.manifest.model.lora else {}
     if not _is_parallel(peer) or peer.config.parallel != "fsdp":
         return peer.build_model(initialize=False, **options).to(peer.device)
@@ -291,6 +311,7 @@ class _GradientPasses:
                     raise
                 failure = error.with_traceback(None)  # the traceback keeps the activations alive
             model.zero_grad(set_to_none=True)
+            self._learner.optimizer.zero_grad(set_to_none=True)  # it may hold them in main memory
             empty_caches([batch.device])
             if failure is not None and not self._use_less_memory(len(batch)):
                 raise failure
@@ -420,6 +441,8 @@ def optimizer_step(
 
     `on_norm` gets the gradient's norm before clipping. Under FSDP, pass it on all ranks or on none.
     """
+    if isinstance(optimizer, HostOptimizer):
+        model = optimizer.with_gradients()
     scale = 1.0 if scaler is None else scaler.get_scale()
     if scaler is not None:
         scaler.unscale_(optimizer)

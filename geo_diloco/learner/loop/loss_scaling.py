@@ -18,9 +18,13 @@ class LoopPrecision:
     """The dtype of both passes, and the loss scaler that goes with it."""
 
     def __init__(self, device: torch.device, dtype: torch.dtype) -> None:
+        """`device` holds the gradients."""
         self.device = device
         self.dtype = dtype
         self.scaler = GradScaler(device.type, FIRST_SCALE, enabled=dtype == torch.float16)
+        if device.type == "cpu":
+            # The scale would move to the loss's device, and torch does not wait for its copy back to the gradients.
+            self.scaler.scale(torch.ones(()))
 
     def scale(self, loss: Tensor) -> Tensor:
         return self.scaler.scale(loss)

@@ -26,9 +26,18 @@ HALF_DTYPES = (torch.bfloat16, torch.float16)
 class MasterWeights:
     """Creates the masters and makes the optimizers step on them. Does nothing for a float32 model."""
 
-    def __init__(self, parameters: Mapping[str, Tensor], optimizers: Sequence[Optimizer] = ()) -> None:
+    def __init__(
+        self,
+        parameters: Mapping[str, Tensor],
+        optimizers: Sequence[Optimizer] = (),
+        *,
+        on_host: Mapping[Tensor, Tensor] | None = None,
+    ) -> None:
+        """`on_host` has a master in main memory for every parameter, if the optimizer already steps on those."""
         self.parameters = dict(parameters)
-        self._masters = {
+        self.are_on_host = on_host is not None
+        """If so, only the masters are ever changed, and the parameters are not read back."""
+        self._masters = on_host or {
             p: p.detach().float().requires_grad_(p.requires_grad) for p in parameters.values() if p.dtype in HALF_DTYPES
         }
         self.tensors = {name: self._masters.get(p, p) for name, p in parameters.items()}
@@ -44,6 +53,8 @@ class MasterWeights:
 
     def refresh(self) -> None:
         """Copy the script's direct changes to the parameters into the masters."""
+        if self.are_on_host:
+            return
         for parameter, master in self._masters.items():
             refresh_master_(local_part(master), local_part(parameter))
 

@@ -94,10 +94,13 @@ class MuonWithAdamW(Optimizer):
     def step(self, closure: Callable[[], float] | None = None) -> Any:
         with torch.enable_grad():
             loss = None if closure is None else closure()
-        parts: tuple[Optimizer, ...] = (self._muon, self._adamw)
-        for part in parts:
+        for part in self.parts:
             part.step()
         return loss
+
+    @property
+    def parts(self) -> tuple[Optimizer, ...]:
+        return self._muon, self._adamw
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         super().load_state_dict(state_dict)  # replaces the groups and the state with new objects

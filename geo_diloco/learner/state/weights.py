@@ -107,8 +107,9 @@ class LocalWeights:
 
     def _refreshed(self, fragment: int) -> Sequence[Tensor]:
         views = self._views(self._masters.tensors, fragment)
-        for master, parameter in self._rounded(fragment, views):
-            refresh_master_(master, parameter)
+        if not self._masters.are_on_host:
+            for master, parameter in self._rounded(fragment, views):
+                refresh_master_(master, parameter)
         return views
 
     def _publish(self, fragment: int, views: Sequence[Tensor]) -> None:
@@ -116,10 +117,12 @@ class LocalWeights:
             parameter.copy_(master)
 
     def _rounded(self, fragment: int, views: Sequence[Tensor]) -> list[tuple[Tensor, Tensor]]:
-        """Pair each view of a fragment's float32 master weights with the matching view of its 16-bit parameter."""
+        """Pair each view of a fragment's float32 master weights with the matching view of its parameter."""
         if not self._has_masters:
             return []
         pairs = zip(views, self._views(self._masters.parameters, fragment), strict=True)
+        if self._masters.are_on_host:
+            return list(pairs)
         return [(master, parameter) for master, parameter in pairs if master.dtype != parameter.dtype]
 
 

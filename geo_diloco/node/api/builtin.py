@@ -41,6 +41,7 @@ def join_and_train(
     is_finished = False
     with open_peer(invite, config, check) as peer:
         accept(peer)
+        peer._fitting.is_built_in = True
         peer.prepare(fit=True)
         try:
             train(peer, lambda: on_ready(peer))

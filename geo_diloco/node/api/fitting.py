@@ -11,17 +11,21 @@ from torch import nn
 from geo_diloco.config import PeerConfig
 from geo_diloco.devices.accelerators import cap_allocator, select_device
 from geo_diloco.devices.heap import keep_free_memory
+from geo_diloco.learner.checkpoint.store import CHECKPOINTS_MAX
 from geo_diloco.manifest import RunManifest
 from geo_diloco.models.frozen import Placement, Streaming
 from geo_diloco.node.api.session import PeerSession
 from geo_diloco.node.api.sidecar import STANDBY_PERCENT, learner_settings, split_limits
 from geo_diloco.node.machine.hardware import claim_device, device_text, device_warning, pick_dtype
+from geo_diloco.node.resources.disk import sparing_text
 from geo_diloco.node.resources.estimates import (
     check_limits,
     check_resources,
     check_script,
+    fit_checkpoints,
     fit_data_cache,
     pause_warning,
+    sparing_data_cache,
     workload,
 )
 from geo_diloco.node.resources.fitting import TrainingPlan, fit_learner, smaller_plan
@@ -43,6 +47,9 @@ class PeerFitting:
         self.device = claim_device(config.device)
         self.dtype = pick_dtype(config.dtype, self.device)
         self.is_fitted = False
+        self.is_built_in = False
+        """Whether the built-in loop trains. Only that can do with less of the device's memory, or of the disk."""
+        self.checkpoints_max = CHECKPOINTS_MAX
         self.replicas = 1
         self._plan: TrainingPlan | None = None
         self._session = session
@@ -59,7 +66,8 @@ class PeerFitting:
         """Where the plan puts the model."""
         is_streamed = self._plan is not None and self._plan.work.streamed
         streaming = Streaming(self._session.run_dir.root) if is_streamed else None
-        return Placement(self.device, self.dtype, self.config.quantize_base, streaming, self.replicas)
+        host_masters = self._plan is not None and self._plan.work.host_masters
+        return Placement(self.device, self.dtype, self.config.quantize_base, streaming, self.replicas, host_masters)
 
     @property
     def smallest_step(self) -> int:
@@ -70,7 +78,8 @@ class PeerFitting:
     def fit(self, manifest: RunManifest, layout: Layout, world_size: int) -> None:
         """Choose the settings that the user left open, as the built-in learner needs them on this device."""
         self._config_before_fit = self._config_before_fit or self.own_config
-        self._adopt(fit_learner(manifest, layout, self.own_config), manifest, layout, world_size)
+        plan = fit_learner(manifest, layout, self.own_config, is_built_in=self.is_built_in)
+        self._adopt(plan, manifest, layout, world_size)
 
     def check_before_download(self, manifest: RunManifest) -> None:
         """Raise what `fit` would raise after a large download."""
@@ -102,7 +111,8 @@ class PeerFitting:
             keep_free_memory()
         else:
             cap_allocator(self.device)
-        level: Final = "warning" if plan.work.streamed else "info"  # `finetune` and members show only warnings
+        is_slowed = plan.work.streamed or plan.work.host_masters
+        level: Final = "warning" if is_slowed else "info"  # `finetune` and members show only warnings
         self._session.log.note("fit", f"on {device_text(self.device, world_size)}: {plan}", level=level)
         self._warn("memory", pause_warning(manifest, layout, self.own_config, plan.work))
 
@@ -115,13 +125,21 @@ class PeerFitting:
             return
         config = self.config
         scratch = self._plan.scratch_bytes if self._plan else 0
-        check_resources(manifest, layout, "learner", self.own_config, self._session.run_dir.root, scratch_bytes=scratch)
+        own, folder = self.own_config, self._session.run_dir.root
+        checkpoints = fit_checkpoints(manifest, layout, own, folder) if self.is_built_in else CHECKPOINTS_MAX
+        check_resources(manifest, layout, "learner", own, folder, scratch_bytes=scratch, checkpoints=checkpoints)
         if config.can_serve:
             check_limits(manifest, layout, "syncer", config.model_copy(update=split_limits(config, STANDBY_PERCENT)))
-        cache = fit_data_cache(manifest, layout, self.own_config)
+        self.checkpoints_max = checkpoints
+        if checkpoints < CHECKPOINTS_MAX:
+            self._session.log.note("limits", sparing_text(checkpoints))
+            cache = sparing_data_cache(manifest, layout, own, folder, checkpoints)
+        else:
+            cache = fit_data_cache(manifest, layout, own)
         if cache < config.data_cache:
             self.config = config.model_copy(update={"data_cache": cache})
-            self._session.log.note("limits", f"using --data-cache {cache / 1e6:.0f}MB to fit --max-disk")
+            limit = "--max-disk" if config.max_disk else "the disk"
+            self._session.log.note("limits", f"using --data-cache {cache / 1e6:.0f}MB to fit {limit}")
         self._are_resources_checked = True
 
     def check_script(self, manifest: RunManifest, layout: Layout, model: nn.Module) -> None:

@@ -21,6 +21,7 @@ from torch.utils.data import Sampler, SequentialSampler
 
 from geo_diloco.config import PeerConfig
 from geo_diloco.data.chat.batch import Batch, as_batch, model_inputs
+from geo_diloco.devices.accelerators import uses_main_memory
 from geo_diloco.errors import UserError
 from geo_diloco.learner.evaluation.heldout import Evaluator
 from geo_diloco.learner.evaluation.samples import ReportSampler
@@ -118,7 +119,11 @@ class Peer:
         session.open(self._run_dir, self.config)
         try:
             config = apply_volunteer(
-                self.config, self._run_dir.root, session.log, accelerator=self.device.type != "cpu"
+                self.config,
+                self._run_dir.root,
+                session.log,
+                accelerator=self.device.type != "cpu",
+                has_card=not uses_main_memory(self.device),
             )
             self._fitting.config = config
             session.signals.has_deadline = config.leave_within > 0
@@ -323,6 +328,12 @@ class Peer:
         view = self._run_view(model, optimizer)
         return self._start_learner(model, view, optimizer, self._check_model(view), sets_learning_rate)
 
+    def _learner_of(self, make_state: Callable[[Layout], TrainingState]) -> Learner:
+        """Implements `TrainingPeer`."""
+        state = make_state(self.layout)
+        model = state.model
+        return self._start_learner(model, model, state.optimizers, self._check_model(model), True, state)
+
     def _run_view(self, model: nn.Module, optimizer: Optimizers) -> nn.Module:
         """Return a module that has the model's parameters under the run's names."""
         if self._learner is not None:
@@ -356,7 +367,8 @@ class Peer:
         self._check_resources(layout)
         self._fitting.check_script(manifest, layout, model)
         self._fitting.check_arithmetic(manifest, layout)
-        initial, handler = self._session.start_learner(layout, device_text(device, self.world_size))
+        hardware = device_text(device, self.world_size)
+        initial, handler = self._session.start_learner(layout, hardware, self._fitting.checkpoints_max)
         self._script.state(description)
         if self.config.can_serve and not self.finished:
             self._session.start_sidecar(self._invite, self.config)

@@ -79,10 +79,11 @@ class PeerSession:
         """None until the peer trains or follows."""
         return None if self.launcher is None else self.launcher.node
 
-    def start_learner(self, layout: Layout, device: str) -> tuple[InitialState, LearnerHandler]:
+    def start_learner(self, layout: Layout, device: str, checkpoints_max: int) -> tuple[InitialState, LearnerHandler]:
         """Start the node, and block until training may begin."""
         with disk_failures(self.run_dir.root):
-            initial = self.thread.wait(self.joined.start(layout, trains=True, device=device), check=self.check)
+            starting = self.joined.start(layout, trains=True, device=device, checkpoints_max=checkpoints_max)
+            initial = self.thread.wait(starting, check=self.check)
         assert self.node is not None and self.node.learner is not None
         handler = self.node.learner
         self.thread.wait(self.node.wait_until_ready(), check=self.check)

@@ -19,7 +19,7 @@ from torch import Tensor
 from geo_diloco.common.retry import Backoff, cancel_all
 from geo_diloco.common.wording import text_of
 from geo_diloco.errors import BlobError, ExcludedError, RefusedError, RemoteProtocolError, RunDirError, TransferError
-from geo_diloco.learner.checkpoint.store import KEPT
+from geo_diloco.learner.checkpoint.store import KEPT, SPARING_SWEEPS
 from geo_diloco.learner.port import (
     AdoptOrder,
     CatchUpOrder,
@@ -30,8 +30,9 @@ from geo_diloco.learner.port import (
 )
 from geo_diloco.learner.replica import Merge
 from geo_diloco.learner.reports import Report
-from geo_diloco.manifest import CodecSpec, Digest, FragmentId, PeerId
+from geo_diloco.manifest import CodecSpec, Digest, FragmentId, PeerId, Seq
 from geo_diloco.node.context import NodeContext
+from geo_diloco.node.folder.rundir import joined_snapshot
 from geo_diloco.node.handlers.follower import FollowerHandler
 from geo_diloco.node.handlers.mailbox import Mailbox
 from geo_diloco.node.handlers.requested_audits import RequestedAudits
@@ -103,6 +104,7 @@ class LearnerHandler:
         self._ctx, self._driver, self._sources, self._follower = ctx, driver, sources, follower
         self._connection = connection
         self.mailbox = Mailbox(asyncio.get_running_loop(), self.receive, ctx.run_dir.checkpoint, ctx.log)
+        self.mailbox.checkpoints_max = ctx.checkpoints_max
         driver.before_event = self.mailbox.deliver_held_step
         self.started = asyncio.Event()
         """Set once the learner may train or was refused, or the run is finished."""
@@ -117,7 +119,8 @@ class LearnerHandler:
         self.tokens_merged: Counter[int] = Counter()
         """The tokens merged for each fragment, including those before a restart."""
         self._num_save_attempts = 0
-        self._pinned: deque[set[Digest]] = deque(maxlen=KEPT)
+        self._adoptions_unsaved = 0
+        self._pinned: deque[set[Digest]] = deque(maxlen=1 if ctx.spares_disk else KEPT)
         """The contributions that each checkpoint on disk needs."""
         self._saved = asyncio.Condition()
         self._newest_saved = 0
@@ -171,6 +174,9 @@ class LearnerHandler:
             self._prefetched.add(cached)
             self._driver.start(self._prefetch(cached), name="decode")
         self.mailbox.post(CatchUpOrder(effect.fragment, theta, [(effect.version, load)]))
+        self._adoptions_unsaved += 1
+        if self._ctx.spares_disk and self._adoptions_unsaved >= SPARING_SWEEPS * self._ctx.layout.num_fragments:
+            self.mailbox.wants_save = True
 
     async def _prefetch(self, merge: _CachedMerge) -> None:
         await self._ctx.worker.call(merge)
@@ -223,6 +229,8 @@ class LearnerHandler:
         event = report.event
         if isinstance(event, Saved):
             self._saves[event.save] = report
+            self._adoptions_unsaved = 0
+            self.mailbox.wants_save = False
         elif isinstance(event, StepDone):
             self.trained = event.step, event.tokens
         self._driver.feed(event)
@@ -398,11 +406,12 @@ class LearnerHandler:
             await asyncio.to_thread(report.finish_save, accounts_json)
             is_written = True
             self._pinned.append(needed)
+            if self._ctx.spares_disk:
+                await self._delete_contained(effect.resume_at.seq)
         except RunDirError as exc:
             if not was_failing:
-                self._ctx.log.note(
-                    "save", f"checkpoint failed; keeping the previous one: {exc}", level="warning", cause=exc
-                )
+                outcome = "; keeping the previous one" * (self._ctx.checkpoints_max > 1)
+                self._ctx.log.note("save", f"checkpoint failed{outcome}: {exc}", level="warning", cause=exc)
             async with self._saved:
                 self._not_saved = effect.save, str(exc)
                 self._saved.notify_all()
@@ -416,6 +425,24 @@ class LearnerHandler:
         async with self._saved:
             self._newest_saved = max(self._newest_saved, effect.save)
             self._saved.notify_all()
+
+    async def _delete_contained(self, seq: Seq) -> None:
+        """Delete the first download and the updates that a checkpoint at `seq` contains."""
+        ctx = self._ctx
+        digests = ctx.chain.newest_updates(0, after=Seq(-1)) - ctx.chain.newest_updates(0, after=seq)
+
+        def delete() -> None:
+            joined = joined_snapshot(ctx.run_dir)
+            ctx.run_dir.joined.unlink(missing_ok=True)
+            for blob in (*(joined.theta if joined else ()), *(BlobRef(digest, 0) for digest in digests)):
+                ctx.store.delete(blob)
+            if ctx.store.quota is not None:
+                ctx.store.quota.refresh()
+
+        try:
+            await asyncio.to_thread(delete)
+        except (BlobError, OSError) as exc:
+            ctx.log.note("prune", f"old updates could not be deleted: {exc}", level="warning", cause=exc)
 
     async def wait_saved(self, save: int) -> None:
         """Wait until checkpoint `save` or a later one is on disk. Raises RunDirError if writing it fails."""
@@ -432,9 +459,10 @@ class LearnerHandler:
     def _delete_forgotten(self) -> None:
         """Delete the contributions that no checkpoint needs. Also runs after a failed checkpoint, to free space."""
         self._num_save_attempts += 1
+        kept = 0 if self._ctx.spares_disk else KEPT
         for _ in range(len(self._forgotten)):
             attempt, blob = self._forgotten.popleft()
-            if attempt + KEPT >= self._num_save_attempts or any(blob.digest in each for each in self._pinned):
+            if attempt + kept >= self._num_save_attempts or any(blob.digest in each for each in self._pinned):
                 self._forgotten.append((attempt, blob))
             else:
                 self._ctx.store.delete(blob)

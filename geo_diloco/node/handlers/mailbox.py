@@ -20,7 +20,7 @@ from typing import Any
 from torch import Tensor
 
 from geo_diloco.common.observability import EventLog, Level
-from geo_diloco.learner.checkpoint.store import WriteShards, begin_save
+from geo_diloco.learner.checkpoint.store import CHECKPOINTS_MAX, WriteShards, begin_save, make_room
 from geo_diloco.learner.port import CatchUpOrder, FinishOrder, Order, RunSchedule
 from geo_diloco.learner.reports import Report, Reporter
 from geo_diloco.protocol.events import Saved, StepDone
@@ -61,6 +61,9 @@ class Mailbox(Reporter):
         self._save_s_per_byte: float | None = None
         self.last_save = 0
         """The number of the newest checkpoint that was passed to the node thread."""
+        self.checkpoints_max = CHECKPOINTS_MAX
+        self.wants_save = False
+        """Whether the disk needs the next checkpoint now, which lets the node delete updates."""
 
     # ---- node thread
 
@@ -225,6 +228,8 @@ class Mailbox(Reporter):
                 return
         num_bytes = sum(tensor.nbytes for tensor in tensors.values()) + extra.get("shard_bytes", 0)
         self._save_began, self._save_bytes = time.monotonic(), max(1, num_bytes)
+        if self.checkpoints_max < CHECKPOINTS_MAX:
+            make_room(self._checkpoints, self.checkpoints_max)
         report = Report(
             Saved(save, step, tokens), finish_save=begin_save(self._checkpoints, tensors, extra, write_shards)
         )

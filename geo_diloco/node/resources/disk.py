@@ -50,6 +50,14 @@ def history_budget(config: PeerConfig, default: int) -> int:
     return min(default, config.max_disk // 16) if config.max_disk else default
 
 
+def sparing_text(checkpoints: int) -> str:
+    """Say what a learner gives up if it has room for only one or two checkpoints."""
+    text = "to save disk space, this learner keeps no old updates"
+    if checkpoints > 1:
+        return f"{text}, and one checkpoint less"
+    return f"{text}, and deletes its checkpoint before it writes the next; a crash just then costs a new download"
+
+
 class DiskMonitor:
     """Logs when this peer's disk fills and when it recovers. The failed writes in between go to the debug level.
 

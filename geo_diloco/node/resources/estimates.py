@@ -15,12 +15,14 @@ from geo_diloco.config.peer import other_disk_remedy
 from geo_diloco.devices.accelerators import accelerator_type, free_memory, uses_main_memory
 from geo_diloco.devices.memory import local_part
 from geo_diloco.errors import DiskShortageError, ResourceError
+from geo_diloco.learner.checkpoint.store import CHECKPOINTS_MAX, SPARING_SWEEPS
 from geo_diloco.learner.distributed.group import launched_ranks
 from geo_diloco.learner.schedule import MERGES_MIN, STEPS_MIN
-from geo_diloco.manifest import RunManifest
+from geo_diloco.manifest import CodecSpec, RunManifest
 from geo_diloco.manifest.codecs import CODECS, typical_bits
 from geo_diloco.models.bounds import MemoryShortageError
 from geo_diloco.node.machine.memory import available_memory, is_on_ram_disk, memory_remedy
+from geo_diloco.node.resources.disk import keeps_history
 from geo_diloco.node.resources.training_memory import ModelMemory, Workload
 from geo_diloco.numerics import fused
 from geo_diloco.numerics.fragments import Layout
@@ -49,6 +51,8 @@ COMPILER_BYTES = 150_000_000
 """numba and the compiled int4 kernels, which only a run with large fragments loads."""
 _TOKEN_BYTES = 16
 """The copies of one token's id in a step, whatever the micro-batch."""
+_INDEX_GROWTH = 14
+"""The memory of a parsed index of a served corpus, over the size of its file."""
 _STATE_DISK_BYTES = {"learner": 3 * 16 + 4, "follower": 4 * 4, "syncer": 4 * 8 + 4}
 """The disk bytes per model parameter that each role needs.
 
@@ -93,6 +97,7 @@ def host_bytes(manifest: RunManifest, layout: Layout, role: Role, config: PeerCo
         total += 3 * _buffer_bytes(4 * largest, config)  # fragments being sampled and adopted
         total += _TOKEN_BYTES * manifest.data.batch_size * manifest.data.sequence_length
         total += _ranks_bytes(count, largest, config)
+        total += _INDEX_GROWTH * sum(asset.size for asset in manifest.assets if asset.name.startswith("data/index"))
     elif role == "syncer":
         model = ModelMemory(manifest, layout)
         total += max(8 * largest * merge_threads(layout), _required_evaluation_bytes(model))
@@ -185,9 +190,16 @@ def mapped_threads(manifest: RunManifest, layout: Layout, role: Role, budget: in
     return next((count for count in counts if mapped_bytes(manifest, layout, count) <= budget), 1)
 
 
-def role_needs(manifest: RunManifest, layout: Layout, role: Role, config: PeerConfig, threads: int) -> tuple[int, int]:
+def role_needs(
+    manifest: RunManifest,
+    layout: Layout,
+    role: Role,
+    config: PeerConfig,
+    threads: int,
+    checkpoints: int = CHECKPOINTS_MAX,
+) -> tuple[int, int]:
     """Return `host_bytes` and `disk_bytes`, adjusted for the result of `mapped_threads`."""
-    disk, count = disk_bytes(manifest, layout, role, config), sum(layout.num_elements)
+    disk, count = disk_bytes(manifest, layout, role, config, checkpoints), sum(layout.num_elements)
     if not threads:
         return host_bytes(manifest, layout, role, config), disk
     # Old weights and momentum stay on disk until a snapshot that is being written has read them.
@@ -195,17 +207,60 @@ def role_needs(manifest: RunManifest, layout: Layout, role: Role, config: PeerCo
 
 
 def _frame_bytes(manifest: RunManifest, count: int) -> int:
-    down = manifest.codec_down
-    return int(count * max(CODECS[down.name].bits, typical_bits(down.name, down.density)) / 8)
+    return _encoded_bytes(manifest.codec_down, count)
 
 
-def disk_bytes(manifest: RunManifest, layout: Layout, role: Role, config: PeerConfig) -> int:
+def _encoded_bytes(codec: CodecSpec, count: int) -> int:
+    return int(count * max(CODECS[codec.name].bits, typical_bits(codec.name, codec.density)) / 8)
+
+
+def disk_bytes(
+    manifest: RunManifest, layout: Layout, role: Role, config: PeerConfig, checkpoints: int = CHECKPOINTS_MAX
+) -> int:
+    """`checkpoints` is the most that a learner has on disk at once; see `fit_checkpoints`."""
+    if role == "learner" and checkpoints < CHECKPOINTS_MAX:
+        return _sparing_disk_bytes(manifest, layout, checkpoints)
     count = sum(layout.num_elements)
     disk = _STATE_DISK_BYTES[role] * count
     disk += (manifest.sync.staleness_max + SPARE_VERSIONS) * _frame_bytes(manifest, count)
     if role == "syncer" and not config.max_disk:  # under a limit, the archive takes only spare space
         disk += 2 * 4 * count  # the best snapshot, and its successor while that is written
     return disk + sum(asset.size for asset in manifest.assets)
+
+
+def _sparing_disk_bytes(manifest: RunManifest, layout: Layout, checkpoints: int) -> int:
+    """The checkpoints lie beside the updates and deltas since the newest one, or beside a download of the weights.
+
+    A learner that returns downloads its missed updates only as far as they are smaller than the weights.
+    """
+    count = sum(layout.num_elements)
+    checkpoint = ModelMemory(manifest, layout).trained_state_bytes + 4 * count
+    sweep = _frame_bytes(manifest, count) + _encoded_bytes(manifest.codec_up, count)
+    training = (SPARING_SWEEPS + 2) * sweep
+    arriving = 4 * count + 4 * max(layout.num_elements) + sweep
+    return checkpoints * checkpoint + max(training, arriving) + sum(asset.size for asset in manifest.assets)
+
+
+def fit_checkpoints(manifest: RunManifest, layout: Layout, config: PeerConfig, folder: Path) -> int:
+    """Return the most checkpoints that the built-in learner has room for at once, or else the fewest that it can have.
+
+    With fewer than `CHECKPOINTS_MAX`, it also deletes whatever the newest one has made unnecessary.
+    """
+    if not (config.resource_check and can_spare_disk(manifest)) or keeps_history(config):
+        return CHECKPOINTS_MAX
+    space = _disk_budget(config, folder)
+    needs = {each: disk_bytes(manifest, layout, "learner", config, each) for each in range(CHECKPOINTS_MAX, 0, -1)}
+    return next((each for each, size in needs.items() if size <= space), min(needs, key=needs.__getitem__))
+
+
+def can_spare_disk(manifest: RunManifest) -> bool:
+    """A script's optimizer is unknown, adapters are small, and a learner in lockstep can't skip updates."""
+    return manifest.script is None and manifest.model.lora is None and not manifest.sync.lockstep
+
+
+def _disk_budget(config: PeerConfig, folder: Path) -> int:
+    space = disk_space(folder) - DISK_RESERVE_BYTES
+    return min(space, config.max_disk) if config.max_disk else space
 
 
 def _num_ranks(config: PeerConfig) -> int:
@@ -264,6 +319,14 @@ def fit_data_cache(manifest: RunManifest, layout: Layout, config: PeerConfig) ->
     return min(spare, config.data_cache)
 
 
+def sparing_data_cache(
+    manifest: RunManifest, layout: Layout, config: PeerConfig, folder: Path, checkpoints: int
+) -> int:
+    """Like `fit_data_cache`, for a learner that has fewer checkpoints than usual, under a limit or on a small disk."""
+    spare = _disk_budget(config, folder) - disk_bytes(manifest, layout, "learner", config, checkpoints)
+    return min(max(0, spare) // 4, config.data_cache)
+
+
 def check_limits(
     manifest: RunManifest, layout: Layout, role: Role, config: PeerConfig, *, training_bytes: int = 0
 ) -> None:
@@ -295,18 +358,19 @@ def check_resources(
     *,
     allocated_bytes: int = 0,
     scratch_bytes: int = 0,
+    checkpoints: int = CHECKPOINTS_MAX,
 ) -> None:
     """Raise ResourceError if the role does not fit this machine. A learner's training is checked apart from this.
 
     `allocated_bytes` is the part of the role's memory that this process already holds. Files in `folder` count towards
     the disk estimate, so a peer can resume on a disk that it has filled itself. `scratch_bytes` is the disk
-    space for a streamed base.
+    space for a streamed base, and `checkpoints` the result of `fit_checkpoints`.
     """
     if not config.resource_check:
         return
     budget = memory_budget(config, allocated_bytes)
     threads = mapped_threads(manifest, layout, role, budget, folder)
-    memory, disk = role_needs(manifest, layout, role, config, threads)
+    memory, disk = role_needs(manifest, layout, role, config, threads, checkpoints)
     disk += scratch_bytes
     _require_limits(role, config, memory, disk)
     what, remedy = "additional memory", memory_remedy()
@@ -357,7 +421,7 @@ def pause_warning(manifest: RunManifest, layout: Layout, config: PeerConfig, wor
     """Warn if `max_memory` has no room for the state that a pause moves off the accelerator."""
     needed = LIBRARY_BYTES + host_bytes(manifest, layout, "learner", config)
     needed += ModelMemory(manifest, layout).state_bytes(work)
-    if work.on_cpu or not 0 < config.max_memory < needed:
+    if work.on_cpu or work.host_masters or not 0 < config.max_memory < needed:
         return None
     need, allowed = compared_sizes(needed, config.max_memory)
     return f"a pause will not free the accelerator: that takes about {need} of memory, and --max-memory is {allowed}"

@@ -20,7 +20,7 @@ from geo_diloco.models.frozen import Placement, Streaming, has_quantizer
 from geo_diloco.node.machine.hardware import pick_device, pick_dtype
 from geo_diloco.node.machine.memory import memory_remedy
 from geo_diloco.node.resources import estimates as resources
-from geo_diloco.node.resources.streaming import StreamCost, stream_cost
+from geo_diloco.node.resources.streaming import HostMastersCost, StreamCost, host_masters_cost, stream_cost
 from geo_diloco.node.resources.training_memory import ModelMemory, Workload, by_block, frozen_tensor_bytes
 from geo_diloco.numerics.fragments import Layout
 
@@ -44,6 +44,7 @@ class TrainingPlan:
     needed_bytes: int
     free_bytes: int
     stream: StreamCost | None = None
+    host_masters: HostMastersCost | None = None
 
     @property
     def scratch_bytes(self) -> int:
@@ -73,7 +74,8 @@ class TrainingPlan:
         if self.work.replicas > 1:
             parts.append(f"{self.work.replicas} copies of the model, each on {self.work.shards} rank(s)")
         text = f"{', '.join(parts)}; needs about {size_text(self.needed_bytes)} of {size_text(max(0, self.free_bytes))}"
-        return text if self.stream is None else f"{text}; {self.stream}"
+        cost = self.stream or self.host_masters
+        return text if cost is None else f"{text}; {cost}"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -147,20 +149,70 @@ def _generation_plans(spec: ModelSpec, device: torch.device) -> Iterator[Generat
         yield plan(placement=streamed, needed_bytes=outside + 2 * max(blocks.values()), streamed_bytes=blocks.total())
 
 
-def fit_learner(manifest: RunManifest, layout: Layout, config: PeerConfig) -> TrainingPlan:
-    """Fill in the choices that `config` leaves open. Raises ResourceError if none fits, or ConfigError."""
+def fit_learner(manifest: RunManifest, layout: Layout, config: PeerConfig, *, is_built_in: bool = True) -> TrainingPlan:
+    """Fill in the choices that `config` leaves open. Raises ResourceError if none fits, or ConfigError.
+
+    Only the built-in loop can keep its master weights in main memory, since a script has its own optimizer.
+    """
     device = pick_device(config.device)
     free = _budget(manifest, layout, config, device)
     plan = choose_plan(manifest, layout, config, device, free)
-    if plan.fits or not config.resource_check:
+    if plan.fits:
         return plan
+    remedies = []
+    if is_built_in and (last := host_masters_plan(manifest, layout, config, device, free)):
+        shortage = _host_masters_shortage(last, config)
+        if shortage is None or (last.fits and not config.resource_check):
+            return last
+        remedies.append(shortage)
+    if not config.resource_check:
+        return plan
+    remedies.append(_remedy(manifest, layout, config, device, plan))
     need, available = compared_sizes(plan.needed_bytes, max(0, free))
     where = "additional memory" if device.type == "cpu" else f"memory on {device}"
     raise ResourceError(
         f"a learner of this run ({sum(layout.num_elements):,} parameters) needs about {need} of {where} with "
         f"{plan.flags()}{' and a streamed base' * plan.work.streamed}, and {available} are available",
-        remedy=f"{_remedy(manifest, layout, config, device, plan)}, or try anyway with --no-resource-check",
+        remedy=f"{'; or '.join(remedies)}, or try anyway with --no-resource-check",
     )
+
+
+def host_masters_plan(
+    manifest: RunManifest, layout: Layout, config: PeerConfig, device: torch.device, free_bytes: int
+) -> TrainingPlan | None:
+    """Return the fastest plan with the masters in main memory, or else the smallest. None if that can't help."""
+    dtype, base = _base_workload(manifest, config, device)
+    if not can_keep_masters_on_host(manifest) or base.ranks > 1 or uses_main_memory(device):
+        return None
+    memory, length = ModelMemory(manifest, layout), manifest.data.sequence_length
+    other_bytes = resources.LIBRARY_BYTES + resources.host_bytes(manifest, layout, "learner", config)
+    cost = partial(host_masters_cost, memory, length, other_bytes)
+    works = _workloads(replace(base, host_masters=True), config, length)
+    plans = [TrainingPlan(dtype, work, memory.training_bytes(work), free_bytes) for work in works]
+    roomy = [plan for plan in plans if plan.needed_bytes <= USABLE_SHARE * free_bytes]
+    smallest = min(plans, key=lambda plan: plan.needed_bytes)
+    chosen = min(roomy, key=lambda plan: cost(plan.work).step_seconds, default=smallest)
+    return replace(chosen, host_masters=cost(chosen.work))
+
+
+def can_keep_masters_on_host(manifest: RunManifest) -> bool:
+    """Adapters are small, and a factory's model may change its own weights."""
+    return manifest.model.config is not None and manifest.model.lora is None and manifest.script is None
+
+
+def _host_masters_shortage(plan: TrainingPlan, config: PeerConfig) -> str | None:
+    """Return the remedy that would make such a plan fit, or None if it does."""
+    assert plan.host_masters is not None
+    needed = plan.host_masters.memory_bytes
+    purpose = "to train with the master weights in main memory"
+    if not plan.fits:
+        sizes = size_text(plan.needed_bytes + RESERVE_BYTES), size_text(needed)
+        return "{}, have {} free on the device and {} of main memory".format(purpose, *sizes)
+    if needed > (available := resources.available_memory() + resources.LIBRARY_BYTES):
+        return "{}, have {} of it free instead of {}".format(purpose, *compared_sizes(needed, available))
+    if 0 < config.max_memory < needed:
+        return f"{purpose}, pass a --max-memory above {size_text(needed)}"
+    return None
 
 
 def smaller_plan(manifest: RunManifest, layout: Layout, config: PeerConfig, failed: Workload) -> TrainingPlan | None:

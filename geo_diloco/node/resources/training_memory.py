@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 from functools import cached_property
 
+from geo_diloco.learner.loop.host_masters import TRANSIT_BYTES_MAX
 from geo_diloco.manifest import RunManifest
 from geo_diloco.models import loss
 from geo_diloco.models.activations import Activations, PassKind, count_activations
@@ -38,6 +39,8 @@ class Workload:
     checkpointing: bool = False
     quantized: bool = False
     streamed: bool = False
+    host_masters: bool = False
+    """Whether the master weights, the gradients and the optimizer's state are in main memory."""
     ranks: int = 1
     is_sharded: bool = False
     replicas: int = 1
@@ -69,6 +72,8 @@ class ModelMemory:
 
     def training_bytes(self, work: Workload) -> int:
         """Return one rank's peak: its state, and the most that a forward and backward pass add."""
+        if work.host_masters:
+            return self.state_bytes(work) + max(self._pass_bytes_without_gradients(work), self._step_bytes())
         gradients = 4 * self._count // work.shards
         total = self.state_bytes(work)
         if work.is_sharded:
@@ -90,6 +95,20 @@ class ModelMemory:
         )
         return total + int(self._heap_overhead(work) * max(at_start, at_end))
 
+    def _pass_bytes_without_gradients(self, work: Workload) -> int:
+        """Each gradient leaves the device at once, but that of a tied output layer waits for the embedding's."""
+        rows, each = min(work.micro_batch, work.rows), self._activations(work)
+        head = 4 * self._vocabulary * self._width
+        saved = rows * (each.checkpointed if work.checkpointing else each.saved)
+        in_layer = rows * (3 * each.largest + work.checkpointing * each.layer) + self._matrix_workspace(work)
+        in_transit = min(TRANSIT_BYTES_MAX, 4 * max(map(_size, self._trained)))
+        at_start = saved + head + max(self._loss_bytes(work, rows), in_layer + in_transit)
+        return max(at_start, head * (1 + 2 * self._is_tied) + in_transit)
+
+    def _step_bytes(self) -> int:
+        """Return the most that one tensor's step takes: its master, gradient and state, and Muon's workspace."""
+        return max((24 if self._has_one_moment(each) else 16) * _size(each) for each in self._trained)
+
     def _heap_overhead(self, work: Workload) -> float:
         if not work.on_cpu:
             return 1
@@ -99,9 +118,29 @@ class ModelMemory:
 
     def state_bytes(self, work: Workload) -> int:
         """Return the size of one rank's weights and optimizer state, which a pause moves to main memory."""
-        muon = self._manifest.inner.optimizer == "muon"
-        one_moment = sum(_size(each) for each in self._trained if muon and len(each.shape) == 2 and not each.embedding)
-        return (12 * self._count - 4 * one_moment + self.frozen_bytes(work)) // work.shards
+        if work.host_masters:
+            return 4 * self._count - 2 * work.is_half * self._hidden_count + self.frozen_bytes(work)
+        return (self.trained_state_bytes + self.frozen_bytes(work)) // work.shards
+
+    @property
+    def trained_state_bytes(self) -> int:
+        """The size of the trained weights in float32, and of the built-in optimizer's state."""
+        return 12 * self._count - 4 * sum(_size(each) for each in self._trained if self._has_one_moment(each))
+
+    def host_masters_bytes(self) -> int:
+        """Return the main memory that `Workload.host_masters` adds: that state, and the gradients and their buffers."""
+        return self.trained_state_bytes + self.gradient_bytes + min(TRANSIT_BYTES_MAX, self.gradient_bytes)
+
+    @property
+    def gradient_bytes(self) -> int:
+        return 4 * self._count
+
+    @property
+    def _hidden_count(self) -> int:
+        return sum(_size(each) for each in self._trained if _is_hidden_matrix(each))
+
+    def _has_one_moment(self, tensor: TensorSpec) -> bool:
+        return self._manifest.inner.optimizer == "muon" and _is_hidden_matrix(tensor)
 
     def frozen_bytes(self, work: Workload) -> int:
         """Return the size of a LoRA run's base, frozen towers and buffers."""
@@ -278,6 +317,10 @@ def by_block(tensors: Iterable[TensorSpec], size: Callable[[TensorSpec], int]) -
         block = re.match(r"(.*?\.)??\d+\.", spec.name)
         sizes[block[0] if block else ""] += size(spec)
     return sizes
+
+
+def _is_hidden_matrix(spec: TensorSpec) -> bool:
+    return len(spec.shape) == 2 and not spec.embedding
 
 
 def _size(spec: TensorSpec) -> int:

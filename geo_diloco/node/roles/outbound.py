@@ -19,7 +19,12 @@ from geo_diloco.common.retry import at_most
 from geo_diloco.common.wording import text_of
 from geo_diloco.config import PeerConfig
 from geo_diloco.errors import DigestMismatch, RunDirError, TapeError
-from geo_diloco.learner.checkpoint.store import LearnerCheckpoint, load_learner, remove_checkpoint_drafts
+from geo_diloco.learner.checkpoint.store import (
+    CHECKPOINTS_MAX,
+    LearnerCheckpoint,
+    load_learner,
+    remove_checkpoint_drafts,
+)
 from geo_diloco.learner.lifecycle.control import TrainingControl, WorkDone
 from geo_diloco.manifest import FragmentId, PeerId, Seq
 from geo_diloco.node.addresses.settings import limits_text
@@ -87,7 +92,9 @@ class OutboundLauncher:
             return self.node.status()
         return RunStatus(connected=False, **_join_status(self.join, self._config)).to_json()
 
-    async def start(self, layout: Layout, *, trains: bool, device: str | None = None) -> InitialState:
+    async def start(
+        self, layout: Layout, *, trains: bool, device: str | None = None, checkpoints_max: int = CHECKPOINTS_MAX
+    ) -> InitialState:
         """Restore or download the state, then connect. Raises RefusedError, RunDirError or LayoutError."""
         join = self.join
         place = None
@@ -101,7 +108,7 @@ class OutboundLauncher:
             saved = None
             accounts = None
             kept = []
-        ctx = join.open_node("learner" if trains else "follower", layout, self._config)
+        ctx = join.open_node("learner" if trains else "follower", layout, self._config, checkpoints_max)
         try:
             _sweep(ctx, accounts, kept)
             if saved is not None and accounts is not None:

@@ -33,6 +33,7 @@ from geo_diloco.errors import (
     RunOverError,
     TransferError,
 )
+from geo_diloco.learner.checkpoint.store import CHECKPOINTS_MAX
 from geo_diloco.manifest import Digest, PeerId, RunManifest, run_id_from_bytes
 from geo_diloco.node.addresses.settings import (
     bootstraps_of,
@@ -160,13 +161,14 @@ class JoinContext:
     def downloader(self) -> Downloader:
         return Downloader(self.transfers, self.log, self.url, self._find_mirrors)
 
-    def open_node(self, kind: Role, layout: Layout, config: PeerConfig) -> NodeContext:
+    def open_node(
+        self, kind: Role, layout: Layout, config: PeerConfig, checkpoints_max: int = CHECKPOINTS_MAX
+    ) -> NodeContext:
         """Load this peer's chain and open its stores. Blocks."""
         self.check_role(NEEDED_ROLES[kind])
         chain, token = open_chain(self.run_dir, self.invite.run, self.log), self.invite.token
-        ctx = NodeContext(
-            kind, self.run_dir, self.manifest, layout, config, self.identity, token, self.log, chain, invite=self.invite
-        )
+        parts = kind, self.run_dir, self.manifest, layout, config, self.identity, token, self.log, chain
+        ctx = NodeContext(*parts, invite=self.invite, checkpoints_max=checkpoints_max)
         map_state_if_needed(ctx)
         return ctx
 

@@ -11,11 +11,13 @@ from geo_diloco.common.observability import EventLog, compared_sizes
 from geo_diloco.config import PeerConfig, manifest_from_bytes
 from geo_diloco.devices.accelerators import uses_main_memory
 from geo_diloco.errors import ConfigError, GeoDilocoError, ManifestError, ResourceError
+from geo_diloco.learner.checkpoint.store import CHECKPOINTS_MAX
 from geo_diloco.manifest import RunManifest
 from geo_diloco.node.api.sidecar import STANDBY_PERCENT, learner_settings, split_limits
 from geo_diloco.node.control.volunteer import apply_volunteer
 from geo_diloco.node.machine.gpus import gpu_problem
 from geo_diloco.node.machine.hardware import device_text, likely_device, pick_dtype
+from geo_diloco.node.resources.disk import sparing_text
 from geo_diloco.node.resources.estimates import (
     LIBRARY_BYTES,
     DiskShortageError,
@@ -23,12 +25,14 @@ from geo_diloco.node.resources.estimates import (
     available_memory,
     check_resources,
     disk_space,
+    fit_checkpoints,
     mapped_threads,
     memory_budget,
     role_needs,
 )
 from geo_diloco.node.resources.fitting import fit_learner
 from geo_diloco.node.resources.preflight import check_assets, checked_layout
+from geo_diloco.node.resources.training_memory import ModelMemory
 from geo_diloco.numerics.fragments import Layout
 from geo_diloco.tools.doctor.report import CheckResult, finding, finding_from, passed, skipped
 
@@ -50,7 +54,8 @@ def check_capacity(config: PeerConfig, manifest_text: str, folder: Path, *, trai
         yield finding("model-unavailable", str(exc), fatal=False)
     else:
         yield passed("model", f"{sum(layout.num_elements):,} parameters to synchronize")
-        config = apply_volunteer(config, folder, EventLog(None))
+        has_card = trains and not uses_main_memory(likely_device(config.device))
+        config = apply_volunteer(config, folder, EventLog(None), has_card=has_card)
         yield from _check_resources(manifest, layout, _processes(config, trains=trains), folder)
 
 
@@ -85,13 +90,17 @@ def _check_resources(
     manifest: RunManifest, layout: Layout, processes: dict[Role, PeerConfig], folder: Path
 ) -> Iterator[CheckResult]:
     memory, disk, choices = 0, 0, ""
+    checkpoints = CHECKPOINTS_MAX
+    if "learner" in processes:
+        checkpoints = fit_checkpoints(manifest, layout, processes["learner"], folder)
+    sparing = f"; {sparing_text(checkpoints)}" if checkpoints < CHECKPOINTS_MAX else ""
     for role, config in processes.items():
         threads = mapped_threads(manifest, layout, role, memory_budget(config), folder)
-        own_memory, own_disk = role_needs(manifest, layout, role, config, threads)
+        own_memory, own_disk = role_needs(manifest, layout, role, config, threads, checkpoints)
         memory, disk = memory + LIBRARY_BYTES + own_memory, disk + own_disk
         if threads:
             choices = "; the standby keeps the run's state in files, because it does not fit in memory"
-    results = {"disk": _compare("disk", disk, disk_space(folder))}
+    results = {"disk": _compare("disk", disk, disk_space(folder), sparing)}
     scratch = 0
     has_no_plan = False
     try:
@@ -99,8 +108,9 @@ def _check_resources(
             device = likely_device(processes["learner"].device)
             plan = fit_learner(manifest, layout, processes["learner"].model_copy(update={"device": str(device)}))
             memory += plan.needed_bytes * uses_main_memory(device)
+            memory += ModelMemory(manifest, layout).host_masters_bytes() if plan.work.host_masters else 0
             scratch = plan.scratch_bytes
-            results["disk"] = _compare("disk", disk + scratch, disk_space(folder))
+            results["disk"] = _compare("disk", disk + scratch, disk_space(folder), sparing)
             choices += (
                 "; the script's batches and reference model are extra" if manifest.script else f"; training {plan}"
             )
@@ -119,6 +129,7 @@ def _check_resources(
                     config.model_copy(update=lifted),
                     folder,
                     scratch_bytes=scratch * (role == "learner"),
+                    checkpoints=checkpoints,
                 )
             except ResourceError as exc:
                 check = "disk" if isinstance(exc, DiskShortageError) else "memory"

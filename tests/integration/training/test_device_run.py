@@ -2,7 +2,11 @@
 
 import json
 import os
+import shutil
+import signal
 import subprocess
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import replace
 
@@ -12,15 +16,19 @@ from typer.testing import CliRunner
 
 import geo_diloco
 from geo_diloco.cli.app import app
+from geo_diloco.config import PeerConfig
 from geo_diloco.data.tokens import heldout_batches
 from geo_diloco.learner.checkpoint.store import load_learner
 from geo_diloco.learner.evaluation.heldout import heldout_loss
 from geo_diloco.manifest import DataSpec, EvalSpec, InnerSpec, LoraSpec, ModelSpec, RunManifest, StopSpec, SyncSpec
+from geo_diloco.models.builder import run_layout
 from geo_diloco.node import amend
+from geo_diloco.node.resources.estimates import disk_bytes
+from geo_diloco.runtime.storage.disk import used_bytes
 from tests.support.chats import numbered_chats, published_template, save_chat_model, write_chats
 from tests.support.commands import CLI
 from tests.support.forks import FORK_CHILDREN, PYTHON
-from tests.support.model_folders import tiny_model
+from tests.support.model_folders import LLAMA, tiny_model
 from tests.support.peers import Peers
 from tests.support.torchrun import REPOSITORY, Torchrun
 from tests.support.waiting import wait_until
@@ -122,6 +130,76 @@ def test_a_card_too_small_for_four_bits_streams_the_base_through_a_pause(tmp_pat
         assert process.wait() == 0
     assert "not freed" not in log.read_text()
     check_export(tmp_path, base, manifest)
+
+
+@contextmanager
+def peak_size(folder):
+    """Yield a list whose only item is the largest size that the folder has had, without its log and tape."""
+    peak, is_over = [0], threading.Event()
+
+    def watch():
+        while not is_over.wait(0.002):
+            peak[0] = max(peak[0], used_bytes(*(folder / name for name in ("checkpoint", "blobs", "assets"))))
+
+    with ThreadPoolExecutor(1) as pool:
+        watching = pool.submit(watch)
+        try:
+            yield peak
+        finally:
+            is_over.set()
+        watching.result()
+
+
+@pytest.mark.paced
+@pytest.mark.parametrize(("optimizer", "checkpoints"), [("muon", 1), ("adamw", 2)])
+def test_a_small_card_and_a_small_disk_train_from_scratch(tmp_path, monkeypatch, optimizer, checkpoints):
+    """The learner also measures for the founder, pauses, is killed, and returns on a larger machine."""
+    monkeypatch.setattr("geo_diloco.learner.evaluation.cost.LARGE_PARAMETERS", 0)
+    sizes = {"vocab_size": 256, "hidden_size": 128, "intermediate_size": 512, "num_hidden_layers": 8}
+    manifest = RunManifest(
+        model=ModelSpec(config=LLAMA | sizes),
+        data=DataSpec(sequence_length=16, batch_size=2),
+        inner=InnerSpec(optimizer=optimizer, learning_rate=0.002, warmup_steps=2, schedule="constant"),
+        sync=SyncSpec(interval_steps=4, num_fragments=4, overlap_steps=1),
+        stop=StopSpec(commits=10_000),
+        evaluation=EvalSpec(every_seconds=1, sequences=2),
+    )
+    layout = run_layout(manifest)
+    estimate = disk_bytes(manifest, layout, "learner", PeerConfig(), checkpoints)
+    small = {"capacity": 7 * sum(layout.num_elements)}
+    limit = "--max-disk", f"{estimate * 1.2 / 1e6:.1f}MB"
+    folder, log = tmp_path / "learner", tmp_path / "learner.log"
+    with geo_diloco.found(manifest, run_dir=tmp_path / "founder") as founder:
+        with peak_size(folder) as peak:
+            with learner(founder, tmp_path, *limit, **small) as process:
+                wait_for_commits(founder, process, 40)
+                subprocess.run([*CLI, "pause", folder], check=True)
+                wait_until(lambda: "paused:" in log.read_text(), "the pause")
+                subprocess.run([*CLI, "resume", folder], check=True)
+                wait_for_commits(founder, process, 8)
+                os.killpg(process.pid, signal.SIGKILL)
+                process.wait()
+            shutil.rmtree(folder / "checkpoint")  # as if it had been killed while it replaced its only one
+            with learner(founder, tmp_path, *limit, **small) as process:
+                wait_for_commits(founder, process, 8)
+                process.terminate()
+                assert process.wait() == 0
+        said = log.read_text()
+        steps = load_learner(folder / "checkpoint").step
+        with learner(founder, tmp_path) as process:
+            wait_for_commits(founder, process, 4)
+            amend(str(tmp_path / "founder"), [f"stop.commits={founder.status()['commits'] + 4}"])
+            assert process.wait() == 0
+        status = founder.status()
+    print(f"{said}\npeak size {peak[0]:,}, which is {peak[0] / estimate:.2f} of the estimate")
+    assert "so they stay in main memory" in said and "to save disk space" in said
+    assert "measured the held-out loss" in said
+    assert "disk full" not in said and "not freed" not in said and "out of memory" not in said
+    assert 0.8 * estimate <= peak[0] <= estimate
+    later = log.read_text().removeprefix(said)
+    assert f"resuming after step {steps} " in later and "main memory" not in later
+    assert status["heldout"][-1][1] < status["heldout"][0][1] - 1
+    subprocess.run([*CLI, "export", folder, "--to", tmp_path / "model"], check=True)
 
 
 @pytest.mark.parametrize(("parallel", "dtype"), [("fsdp", "auto"), ("ddp", "float16")])

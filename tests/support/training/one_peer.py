@@ -10,6 +10,7 @@ from torch import Tensor, nn
 from geo_diloco.config import PeerConfig
 from geo_diloco.learner.port import FinishOrder
 from geo_diloco.learner.step import Learner, LearnerSetup
+from geo_diloco.models.frozen import Placement
 from tests.support.training.toy import ScriptedPort, layout_of, make_manifest, make_toy, vectors_of
 
 
@@ -17,6 +18,7 @@ class OnePeer:
     """A peer whose run ends after a number of steps."""
 
     world_size = 1
+    _placement = Placement()
 
     def __init__(self, num_steps: int, dtype: torch.dtype = torch.float32) -> None:
         self.manifest = make_manifest()

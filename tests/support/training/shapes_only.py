@@ -25,6 +25,8 @@ class ShapesOnly(TorchDispatchMode):
 
     def __torch_dispatch__(self, func, types, args=(), kwargs=None):
         kwargs = kwargs or {}
+        if func.namespace == "profiler":  # around an optimizer's step
+            return func(*args, **kwargs)
         if func.is_view or func is torch.ops.aten._unsafe_view.default or torch.Tag.inplace_view in func.tags:
             return func(*args, **kwargs)
         key = func, _signature(args), tuple(kwargs), _signature(kwargs.values())

@@ -64,7 +64,7 @@ def test_each_refit_starts_from_the_users_settings_and_the_last_plan(monkeypatch
         for level in range(3)
     ]
     smaller_plan = Mock(side_effect=[*plans[1:], None])
-    monkeypatch.setattr(fitting, "fit_learner", lambda *_: plans[0])
+    monkeypatch.setattr(fitting, "fit_learner", lambda *_, **__: plans[0])
     monkeypatch.setattr(fitting, "smaller_plan", smaller_plan)
     monkeypatch.setattr(fitting, "pause_warning", lambda *_: None)
     peer = OfflinePeer(device="cpu")

@@ -30,6 +30,11 @@ def fake_driver(events, merged=()):
     return SimpleNamespace(feed=events.append, wait_until=wait_until, core=core)
 
 
+def fake_context(log, folder):
+    run_dir = SimpleNamespace(checkpoint=folder)
+    return SimpleNamespace(log=log, loaded=None, run_dir=run_dir, checkpoints_max=3, spares_disk=False)
+
+
 def test_an_upload_failure_is_logged_once_until_an_upload_succeeds(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -47,7 +52,7 @@ def test_an_upload_failure_is_logged_once_until_an_upload_succeeds(
 
     async def upload_all() -> None:
         log = EventLog(tmp_path / "log.jsonl")
-        ctx = SimpleNamespace(log=log, loaded=None, run_dir=SimpleNamespace(checkpoint=tmp_path))
+        ctx = fake_context(log, tmp_path)
         driver = fake_driver([])
         handler = LearnerHandler(ctx, driver, SimpleNamespace(upload=upload), None, lambda: 1)
         blobs = [BlobRef(Digest(f"{i:064x}"), 1000 + i) for i in range(4)]
@@ -65,7 +70,7 @@ def test_an_upload_that_a_failover_cancels_leaves_no_warning(tmp_path: Path) -> 
     stream = io.StringIO()
 
     async def run() -> None:
-        ctx = SimpleNamespace(log=EventLog(stream=stream), loaded=None, run_dir=SimpleNamespace(checkpoint=tmp_path))
+        ctx = fake_context(EventLog(stream=stream), tmp_path)
         LearnerHandler(ctx, fake_driver([]), None, None, lambda: 1)._log_upload_error(SyncerChangedError("cancelled"))
 
     asyncio.run(run())
@@ -82,7 +87,7 @@ def test_a_refused_upload_reaches_the_core_with_its_cause(tmp_path: Path, method
         raise TransferRefused("refused", method=method, status=status)
 
     async def run() -> None:
-        ctx = SimpleNamespace(log=EventLog(), loaded=None, run_dir=SimpleNamespace(checkpoint=tmp_path))
+        ctx = fake_context(EventLog(), tmp_path)
         handler = LearnerHandler(ctx, fake_driver(events), SimpleNamespace(upload=upload), None, lambda: 1)
         await handler._upload(Upload(BlobRef(Digest("0" * 64), 1), ""))
 
@@ -95,7 +100,7 @@ def test_a_repeated_upload_ends_once_its_contribution_is_known_to_be_merged(tmp_
     events, merged, blob = [], set(), BlobRef(Digest("0" * 64), 1)
 
     async def run() -> None:
-        ctx = SimpleNamespace(log=EventLog(), loaded=None, run_dir=SimpleNamespace(checkpoint=tmp_path))
+        ctx = fake_context(EventLog(), tmp_path)
         sources = SimpleNamespace(upload=lambda *args, **options: asyncio.Event().wait())
         handler = LearnerHandler(ctx, fake_driver(events, merged), sources, None, lambda: 1)
         asyncio.get_running_loop().call_later(0.1, merged.add, blob)

@@ -15,17 +15,20 @@ import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
+from geo_diloco.common.observability import EventLog
 from geo_diloco.config import PeerConfig
 from geo_diloco.devices.accelerators import device_module
 from geo_diloco.errors import ConfigError, ResourceError
 from geo_diloco.learner.loop import builtin as loop
-from geo_diloco.manifest import Asset, DataSpec, LoraSpec, ModelSpec, RunManifest, StopSpec, SyncSpec
+from geo_diloco.learner.loop import host_masters
+from geo_diloco.manifest import Asset, DataSpec, InnerSpec, LoraSpec, ModelSpec, RunManifest, StopSpec, SyncSpec
 from geo_diloco.models import activations, loss, streaming
 from geo_diloco.models.builder import base_layout, build_model, build_skeleton, run_layout
 from geo_diloco.models.frozen import Placement, Streaming, expand_on_use, place_
 from geo_diloco.models.kernels import fast_kernels
 from geo_diloco.models.lora import base_name
 from geo_diloco.models.pretrained import prepare_model
+from geo_diloco.node.control import volunteer
 from geo_diloco.node.machine import hardware
 from geo_diloco.node.resources import estimates as resources
 from geo_diloco.node.resources import fitting
@@ -106,8 +109,9 @@ def test_flags_override_each_choice_and_a_refusal_names_flags_that_work(card):
     assert chosen(run, micro_batch=0, activation_checkpointing=False, resource_check=False)[1:3] == (8, False)
 
 
-def test_a_run_that_cannot_fit_names_what_would(card):
+def test_a_run_that_cannot_fit_names_what_would(card, monkeypatch):
     run, card.free = recipe("Llama-3.2-1B", layers=4), 8 * GB
+    monkeypatch.setattr(resources, "available_memory", lambda: 6 * GB)
     with pytest.raises(
         ResourceError, match=r"use a device with over (9|10)\.\d+ GB free, use --parallel fsdp on \d ranks.*--lora"
     ):
@@ -282,14 +286,15 @@ class LiveBytes(TorchDispatchMode):
         self.now -= size
 
 
+def at_once(function, *arguments):
+    future = Future()
+    future.set_result(function(*arguments))
+    return future
+
+
 @pytest.fixture
 def fake_streams(monkeypatch):
     """Make a fetch allocate its layer in the calling thread, where it is counted, and leave embeddings to the host."""
-
-    def at_once(function, *arguments):
-        future = Future()
-        future.set_result(function(*arguments))
-        return future
 
     def spill(tensor):
         shape, dtype = tensor.shape, tensor.dtype
@@ -359,6 +364,124 @@ def test_real_sizes_fit_ordinary_cards_without_flags(card, fake_streams, monkeyp
     print(f"main memory: {host / GB:.2f} GB")
     assert plan.work.quantized == quantized and peak + GB // 2 <= card.free
     assert 0.95 <= plan.needed_bytes / peak <= 1.25
+
+
+@cache
+def billion(optimizer):
+    """Return a public run from scratch of 1.03 billion parameters, whose served corpus has 400 billion tokens."""
+    sizes = {"vocab_size": 32000, "intermediate_size": 5632, "num_hidden_layers": 22, "num_key_value_heads": 4}
+    manifest = RunManifest(
+        model=ModelSpec(config=REAL_SIZES["Llama-3.2-1B"] | sizes),
+        data=DataSpec(sequence_length=2048, batch_size=16),
+        inner=InnerSpec(optimizer=optimizer),
+        sync=SyncSpec(interval_steps=96, num_fragments=24),
+        assets=(Asset(name="data/index.json.zst", digest="0" * 64, size=69_000_000),),
+    )
+    return manifest, run_layout(manifest)
+
+
+@pytest.fixture
+def gaming_pc(card, monkeypatch, tmp_path):
+    """Return a function that gives the settings of `--volunteer` on a card of 8 GB, with 25 GB of free disk."""
+
+    def settings(memory_gb=32):
+        monkeypatch.setattr(volunteer, "total_memory", lambda: memory_gb * GB)
+        monkeypatch.setattr(resources, "available_memory", lambda: (memory_gb - 5) * GB)
+        return volunteer.apply_volunteer(PeerConfig(volunteer=True), tmp_path, EventLog(), has_card=True)
+
+    card.free = 8 * GB - CONTEXT_BYTES - GB  # for the desktop
+    monkeypatch.setattr(resources, "accelerator_type", lambda: "cuda")
+    monkeypatch.setattr(volunteer, "lower_priority", lambda: True)
+    for module in (volunteer, resources):
+        monkeypatch.setattr(module, "disk_space", lambda folder: 25 * GB)
+    return settings
+
+
+def fake_host_masters_peak(manifest, work):
+    """Like `fake_peak`, with the optimizer's step. What exists after a first step, except the model, is the host's."""
+    model = build_skeleton(manifest.model)
+    loss._rules[model] = {(True, (("use_cache", False),)): loss._OutputRule(1.0, None, 0.0)}
+    matrices = host_masters.hidden_matrices(model)
+    with ShapesOnly():
+        fakes = {each: torch.nn.Parameter(torch.empty(each.shape)) for each in model.parameters()}
+        for module in model.modules():
+            module._buffers.update({name: torch.empty(each.shape) for name, each in module._buffers.items()})
+            module._parameters.update({name: fakes[each] for name, each in module.named_parameters(recurse=False)})
+        with pytest.MonkeyPatch.context() as patch:  # all fake tensors have one address, and so look tied
+            for module in (host_masters, loop):
+                patch.setattr(module, "hidden_matrices", lambda _: [fakes[each] for each in matrices])
+            masters = host_masters.leave_masters_on_host(model, torch.device("cpu"), torch.bfloat16)
+            optimizer = host_masters.HostOptimizer(loop.make_optimizer(model, manifest.inner), masters)
+        if work.checkpointing:
+            loop.enable_activation_checkpointing(model)
+        batch = torch.zeros((2 * work.micro_batch, manifest.data.sequence_length), dtype=torch.int64)
+
+        def step():
+            options = {"micro_batch": work.micro_batch, "dtype": torch.bfloat16, "should_stop": lambda: False}
+            with fast_kernels(model):
+                loop.accumulate_gradients(model, batch, **options)
+            optimizer.step()
+
+        step()
+        state = [each for values in optimizer.state.values() for each in values.values()]
+        buffers = [buffer for buffer, _ in optimizer.gradients._buffers._free]
+        host = LiveBytes([*masters.values(), *(each.grad for each in masters.values()), *state, *buffers])
+        live = LiveBytes(list(model.parameters()))
+        live.storages |= host.storages
+        with live:
+            step()
+        return live.peak, host.now
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:The given buffer is not writable")
+@pytest.mark.parametrize("optimizer", ["muon", "adamw"])
+def test_a_billion_parameters_train_on_a_gaming_pc(card, gaming_pc, monkeypatch, tmp_path, optimizer):
+    manifest, layout = run = billion(optimizer)
+    config = gaming_pc()
+    plan = fit_learner(*run, config)
+    checkpoints = resources.fit_checkpoints(*run, config, tmp_path)
+    resources.check_resources(*run, "learner", config, tmp_path, checkpoints=checkpoints)
+    monkeypatch.setattr(loss, "CPU_LOGITS_MAX", loss.DEVICE_LOGITS_MAX)
+    monkeypatch.setattr("transformers.models.llama.modeling_llama.create_causal_mask", lambda **_: None)
+    monkeypatch.setattr("geo_diloco.learner.state.muon.has_native_bfloat16", lambda device: True)
+    monkeypatch.setattr(host_masters, "ThreadPoolExecutor", lambda *_, **__: SimpleNamespace(submit=at_once))
+    peak, host = fake_host_masters_peak(manifest, plan.work)
+    disk = resources.disk_bytes(manifest, layout, "learner", config, checkpoints)
+    print(f"{plan}; counted {peak / GB:.2f} GB on the card and {host / GB:.2f} GB beside it; disk {disk / GB:.2f} GB")
+    assert sum(layout.num_elements) == 1_034_512_384
+    assert plan.work.host_masters and peak + GB // 2 <= card.free
+    assert 0.95 <= plan.needed_bytes / peak <= 1.25
+    assert ModelMemory(*run).host_masters_bytes() == pytest.approx(host, rel=0.01)
+
+
+@pytest.mark.slow
+def test_the_masters_leave_the_card_only_if_nothing_else_fits(card, gaming_pc):
+    run, config = billion("muon"), gaming_pc()
+    least = choose_plan(*run, config, GPU, 0).needed_bytes + fitting.RESERVE_BYTES
+    card.free = least
+    assert not fit_learner(*run, config).work.host_masters
+    card.free = least - 1
+    assert "they stay in main memory" in str(fit_learner(*run, config))
+    with pytest.raises(ResourceError, match=r"available; use a device with over"):
+        fit_learner(*run, config, is_built_in=False)
+    with pytest.raises(ResourceError, match=r"in main memory, pass a --max-memory above 2\d"):
+        fit_learner(*run, PeerConfig(max_memory=10 * GB))
+    with pytest.raises(ResourceError, match=r"in main memory, have 2\d\S* GB of it free instead of 11"):
+        fit_learner(*run, gaming_pc(memory_gb=16))
+    card.free = 2 * GB
+    with pytest.raises(ResourceError, match=r"in main memory, have \S+ GB free on the device and 2"):
+        fit_learner(*run, config)
+
+
+def test_a_learner_gives_up_checkpoints_only_as_far_as_its_disk_demands(monkeypatch, tmp_path):
+    run = billion("muon")
+    monkeypatch.setattr(resources, "disk_space", lambda folder: 500 * GB)
+    limits = [PeerConfig(max_disk=gigabytes * GB) for gigabytes in (0, 70, 40, 25, 10)]
+    assert [resources.fit_checkpoints(*run, each, tmp_path) for each in limits] == [3, 3, 2, 1, 1]
+    assert resources.fit_checkpoints(*run, PeerConfig(max_disk=25 * GB, keep_history=True), tmp_path) == 3
+    with pytest.raises(ResourceError, match=r"needs about 18\.\d+ GB, and --max-disk allows it 10"):
+        resources.check_resources(*run, "learner", limits[-1], tmp_path, checkpoints=1)
 
 
 SHAPE = {"vocab_size": 8192, "hidden_size": 128, "intermediate_size": 384, "num_hidden_layers": 6}

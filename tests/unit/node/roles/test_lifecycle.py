@@ -125,7 +125,7 @@ def test_a_failed_start_keeps_no_tensors(tmp_path: Path, monkeypatch: pytest.Mon
         log=EventLog(),
         run_dir=RunDir(tmp_path),
         identity=Identity.generate(),
-        open_node=lambda kind, layout, config: node_context(kind, tmp_path, MANIFEST, layout),
+        open_node=lambda kind, layout, *_: node_context(kind, tmp_path, MANIFEST, layout),
     )
     launcher = OutboundLauncher(join, PeerConfig(), TrainingControl())
     with pytest.raises(LayoutError):
