@@ -7,7 +7,9 @@ from pathlib import Path
 
 import pytest
 
+from geo_diloco.cli import start
 from geo_diloco.common.join_command import commands_from, join_commands, public_source
+from geo_diloco.node.startup.found import FounderInfo
 
 COMMIT = "0123456789" * 4
 GIT = {"vcs_info": {"vcs": "git", "commit_id": COMMIT, "requested_revision": "main"}}
@@ -62,3 +64,13 @@ def test_an_invite_stays_one_argument():
     lines = commands("https://example.org/repo", GIT, invite)
     assert shlex.split(lines["Linux or macOS"])[-4] == shlex.split(lines["Docker"])[-4] == invite
     assert " 'it''s; $(date)' " in lines["Windows PowerShell"]
+
+
+@pytest.mark.parametrize(("address", "is_shown"), [("example.org:31340", True), ("127.0.0.1:31340", False)])
+def test_start_shows_the_lines_if_others_can_reach_the_run(monkeypatch, capsys, tmp_path, address, is_shown):
+    lines = commands("https://example.org/repo", GIT)
+    monkeypatch.setattr(start, "join_commands", lambda invite: lines)
+    peer = {"run": "r", "name": "run", "peer": "p", "served_by": "p", "maddrs": (), "run_dir": tmp_path}
+    start._print_text(FounderInfo(invite="SECRET", learner_invite="PUBLIC", http=address, **peer), detach=False)
+    said = capsys.readouterr().out
+    assert [line in said for line in lines.values()] == [is_shown] * 3

@@ -35,13 +35,13 @@ def join_and_train(
     """
 
     def check(manifest: RunManifest, fitting: PeerFitting) -> None:
+        fitting.is_built_in = True
         before_download(manifest)
         fitting.check_before_download(manifest)
 
     is_finished = False
     with open_peer(invite, config, check) as peer:
         accept(peer)
-        peer._fitting.is_built_in = True
         peer.prepare(fit=True)
         try:
             train(peer, lambda: on_ready(peer))

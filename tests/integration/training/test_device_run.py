@@ -132,6 +132,18 @@ def test_a_card_too_small_for_four_bits_streams_the_base_through_a_pause(tmp_pat
     check_export(tmp_path, base, manifest)
 
 
+def from_scratch(optimizer):
+    sizes = {"vocab_size": 256, "hidden_size": 128, "intermediate_size": 512, "num_hidden_layers": 8}
+    return RunManifest(
+        model=ModelSpec(config=LLAMA | sizes),
+        data=DataSpec(sequence_length=16, batch_size=2),
+        inner=InnerSpec(optimizer=optimizer, learning_rate=0.002, warmup_steps=2, schedule="constant"),
+        sync=SyncSpec(interval_steps=4, num_fragments=4, overlap_steps=1),
+        stop=StopSpec(commits=10_000),
+        evaluation=EvalSpec(every_seconds=1, sequences=2),
+    )
+
+
 @contextmanager
 def peak_size(folder):
     """Yield a list whose only item is the largest size that the folder has had, without its log and tape."""
@@ -155,15 +167,7 @@ def peak_size(folder):
 def test_a_small_card_and_a_small_disk_train_from_scratch(tmp_path, monkeypatch, optimizer, checkpoints):
     """The learner also measures for the founder, pauses, is killed, and returns on a larger machine."""
     monkeypatch.setattr("geo_diloco.learner.evaluation.cost.LARGE_PARAMETERS", 0)
-    sizes = {"vocab_size": 256, "hidden_size": 128, "intermediate_size": 512, "num_hidden_layers": 8}
-    manifest = RunManifest(
-        model=ModelSpec(config=LLAMA | sizes),
-        data=DataSpec(sequence_length=16, batch_size=2),
-        inner=InnerSpec(optimizer=optimizer, learning_rate=0.002, warmup_steps=2, schedule="constant"),
-        sync=SyncSpec(interval_steps=4, num_fragments=4, overlap_steps=1),
-        stop=StopSpec(commits=10_000),
-        evaluation=EvalSpec(every_seconds=1, sequences=2),
-    )
+    manifest = from_scratch(optimizer)
     layout = run_layout(manifest)
     estimate = disk_bytes(manifest, layout, "learner", PeerConfig(), checkpoints)
     small = {"capacity": 7 * sum(layout.num_elements)}
@@ -200,6 +204,26 @@ def test_a_small_card_and_a_small_disk_train_from_scratch(tmp_path, monkeypatch,
     assert f"resuming after step {steps} " in later and "main memory" not in later
     assert status["heldout"][-1][1] < status["heldout"][0][1] - 1
     subprocess.run([*CLI, "export", folder, "--to", tmp_path / "model"], check=True)
+
+
+@pytest.mark.paced
+def test_a_learner_with_one_checkpoint_catches_up_within_its_disk(tmp_path):
+    """After the first absence it fetches the missed updates, and after the second the weights."""
+    manifest = from_scratch("muon")
+    estimate = disk_bytes(manifest, run_layout(manifest), "learner", PeerConfig(), checkpoints=1)
+    with geo_diloco.found(manifest, run_dir=tmp_path / "founder") as founder, Peers(tmp_path) as peers:
+        peers.learner("steady", founder.invite)
+        with peak_size(tmp_path / "small") as peak:
+            for sweeps_away in (0, 6, 12):
+                wait_for_commits(founder, peers.processes["steady"], 4 * sweeps_away)
+                peers.learner("small", founder.invite, "--max-disk", f"{estimate * 1.2 / 1e6:.1f}MB")
+                peers.wait(lambda: "training: on" in peers.log("small"), "its first step")
+                wait_for_commits(founder, peers.processes["small"], 16)
+                assert peers.stop("small") == 0
+                assert "disk full" not in peers.log("small")
+                assert ("resuming after step" in peers.log("small")) == bool(sweeps_away)
+    print(f"peak size {peak[0]:,}, which is {peak[0] / estimate:.2f} of the estimate")
+    assert peak[0] <= estimate
 
 
 @pytest.mark.parametrize(("parallel", "dtype"), [("fsdp", "auto"), ("ddp", "float16")])

@@ -15,7 +15,8 @@ import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
-from geo_diloco.common.observability import EventLog
+from geo_diloco.cli import plan_text
+from geo_diloco.common.observability import EventLog, size_text
 from geo_diloco.config import PeerConfig
 from geo_diloco.devices.accelerators import device_module
 from geo_diloco.errors import ConfigError, ResourceError
@@ -36,6 +37,8 @@ from geo_diloco.node.resources.fitting import choose_plan, fit_learner
 from geo_diloco.node.resources.preflight import check_assets, checked_layout
 from geo_diloco.node.resources.training_memory import HEAP_OVERHEAD, ModelMemory, Workload
 from geo_diloco.planning.recipes.recipe import choose_settings
+from geo_diloco.tools.doctor import capacity
+from geo_diloco.tools.doctor.report import passed
 from tests.support.devices import ACCELERATOR, on_device
 from tests.support.families import REAL_SIZES
 from tests.support.training.shapes_only import ShapesOnly
@@ -472,6 +475,29 @@ def test_the_masters_leave_the_card_only_if_nothing_else_fits(card, gaming_pc):
     card.free = 2 * GB
     with pytest.raises(ResourceError, match=r"in main memory, have \S+ GB free on the device and 2"):
         fit_learner(*run, config)
+
+
+@pytest.mark.slow
+def test_doctor_and_init_state_the_needs_that_join_acts_on(gaming_pc, monkeypatch, tmp_path):
+    manifest, _ = run = billion("muon")
+    config = gaming_pc()
+    plan = fit_learner(*run, config)
+    memory = size_text(plan.host_masters.memory_bytes)
+    disk = size_text(resources.disk_bytes(*run, "learner", config, resources.fit_checkpoints(*run, config, tmp_path)))
+    monkeypatch.setattr(capacity, "likely_device", lambda wanted: GPU)
+    monkeypatch.setattr(capacity, "_check_accelerator", lambda config: passed("accelerator", "a card"))
+    monkeypatch.setattr(capacity, "available_memory", resources.available_memory)
+    monkeypatch.setattr(capacity, "disk_space", resources.disk_space)
+    monkeypatch.setattr(capacity, "manifest_from_bytes", lambda text: manifest)
+    results = capacity.check_capacity(PeerConfig(volunteer=True), "manifest", tmp_path, trains=True)
+    found = {each.check: each for each in results}
+    assert not any(each.code for each in found.values())
+    assert found["memory"].detail.startswith(f"needs about {memory},") and str(plan) in found["memory"].detail
+    assert found["disk"].detail.startswith(f"needs about {disk},")
+    recipe = Mock(manifest=manifest, sources=(), base_bytes=0, corpus_bytes=0, on_gpu=True, gpus=None)
+    said = "\n".join(plan_text._needs_lines(recipe))
+    print(said)
+    assert f"on its GPU and {memory} of memory" in said and f"single checkpoint needs {disk} of disk" in said
 
 
 def test_a_learner_gives_up_checkpoints_only_as_far_as_its_disk_demands(monkeypatch, tmp_path):
