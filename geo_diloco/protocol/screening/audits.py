@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from statistics import median_low
 
 from geo_diloco.manifest import MonoMs, PeerId
@@ -66,14 +66,24 @@ class Auditor:
         """Take the result of the syncer or a collector."""
         self._conclude([event], now, is_trusted=True)
 
-    def learners_finished(self, results: Sequence[Audited], now: MonoMs) -> None:
-        """Take the lower median of learners' results. One learner's word can withhold work, but not exclude anybody."""
+    def learners_finished(self, results: Sequence[Audited], now: MonoMs, *, is_unanimous: bool = False) -> None:
+        """Take the lower median of learners' results. One learner's word can withhold work, but not exclude anybody.
+
+        With `is_unanimous`, take the mildest result. In a large fleet, two liars are now and then drawn together.
+        """
         if self._rests:
             pauses_ms = [min(each.paused_ms, now - self._began) for each in results]
             self._rest = Rest.after(pauses_ms, now, self._progress())
-        self._conclude(results, now, is_trusted=False)
+        self._conclude(results, now, is_trusted=False, combine=min if is_unanimous else median_low)
 
-    def _conclude(self, results: Sequence[Audited], now: MonoMs, *, is_trusted: bool) -> None:
+    def _conclude(
+        self,
+        results: Sequence[Audited],
+        now: MonoMs,
+        *,
+        is_trusted: bool,
+        combine: Callable[[Iterable[float]], float] = median_low,
+    ) -> None:
         pending, self._pending = self._pending, []
         if not pending:
             return
@@ -87,7 +97,7 @@ class Auditor:
         changes = self._changes.setdefault(results[0].fragment, {})
         for index, (peer, _) in enumerate(pending):
             changes.pop(peer, None)
-            changes[peer] = min(change_max, median_low(each[index] for each in findings))
+            changes[peer] = min(change_max, combine(each[index] for each in findings))
         while len(changes) > CHANGES_KEPT:
             del changes[next(iter(changes))]
         compared = [peer for peer, _ in pending]

@@ -83,6 +83,11 @@ class Delegation:
         return len(self._accelerated) >= needed and any(map(self._is_present, self._accelerated.values()))
 
     @property
+    def is_fleet_large(self) -> bool:
+        """Whether there are learners to spare, so that a bare majority of those who were drawn need not decide."""
+        return self._lottery is not None and self._membership.num_connected_learners > SMALL_FLEET
+
+    @property
     def knows_devices(self) -> bool:
         """Whether it is known who should run a large model. A learner makes its offer before its first step."""
         return self.uses_accelerators or any(each.step and each.step_time_us for each in self._membership.connected())
@@ -194,9 +199,7 @@ class Delegation:
     def ask_more_if_disputed(self, now: MonoMs) -> list[Effect]:
         """Once all have answered, ask further learners until those who agree are three more than the others."""
         request = self._request
-        if request is None or self._lottery is None or self._is_abandoned or not self._losses or self._awaited():
-            return []
-        if self._membership.num_connected_learners <= SMALL_FLEET:
+        if request is None or self._is_abandoned or not self._losses or self._awaited() or not self.is_fleet_large:
             return []
         median = median_high(self._losses.values())
         num_agreeing = sum(math.isclose(each, median, rel_tol=AGREEMENT) for each in self._losses.values())

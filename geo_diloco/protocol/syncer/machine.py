@@ -337,7 +337,8 @@ class SyncerMachine:
             elif not self._draining:
                 effects += self._advance_rounds(now)
                 if (results := self.audit_panel.conclude(now)) is not None:
-                    self._weight_policy.screen.auditor.learners_finished(results, now)
+                    auditor = self._weight_policy.screen.auditor
+                    auditor.learners_finished(results, now, is_unanimous=self.delegation.is_fleet_large)
                 self._review_released_plan(now)
                 if self._closing.is_under_way:
                     self.delegation.abandon()

@@ -50,7 +50,7 @@ def damage(seed, hardware, *, deliver, revision=11):
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("seed", [0, *weekly(*range(1, 5))])
+@pytest.mark.parametrize("seed", [6, *weekly(*range(6))])
 @pytest.mark.parametrize(("hardware", "deliver"), [("accelerators", True), ("accelerators", False), ("cpus", True)])
 def test_the_loss_stays_true_and_no_honest_learner_is_blamed(seed, hardware, deliver):
     false_losses, num_losses, blamed = damage(seed, hardware, deliver=deliver)

@@ -9,6 +9,7 @@ from geo_diloco.protocol.chain.ledger import Ledger
 from geo_diloco.protocol.effects import Send
 from geo_diloco.protocol.messages import EvaluationReport, Hello, Progress
 from geo_diloco.protocol.syncer.delegation import FINAL_ATTEMPTS_MAX, GATHER_MS, REQUEST_TIMEOUT_MS, Delegation
+from geo_diloco.protocol.syncer.lottery import Lottery
 from geo_diloco.protocol.syncer.membership import Membership
 
 
@@ -148,3 +149,46 @@ def test_an_answer_across_a_rollback_is_ignored():
     fleet.delegation.abandon()
     fleet.answer("0", 2.0)
     assert fleet.delegation.conclude(1) is None
+
+
+def drawing(size, *, veterans, commits=100, secret="secret"):
+    """Return a fleet in which only the `veterans` have a record."""
+    fleet = Fleet(*["exact"] * size, lottery=Lottery(secret))
+    fleet.ledger.num_commits = commits
+    fleet.members.standings.begin(fleet.ledger)
+    for number in [*veterans] * 4:
+        fleet.members.standings.grade(str(number), "good", "")
+    return fleet
+
+
+def test_every_learner_with_a_record_is_drawn_and_no_other():
+    panels = [drawing(9, veterans=range(3, 9), secret=str(secret)).ask() for secret in range(30)]
+    assert set("".join(panels)) == set("345678")
+    assert {len(each) for each in panels} == {3}
+    assert drawing(9, veterans=range(3, 9), secret="7").ask() == panels[7]
+
+
+def test_new_keys_measure_only_while_nobody_can_have_a_record():
+    assert len(drawing(3, veterans=[2], commits=1).ask()) == 3
+    assert len(drawing(3, veterans=[]).ask()) == 3
+    assert drawing(3, veterans=[2]).ask(is_final=True) == "2"
+    assert not drawing(3, veterans=["absent"]).delegation.is_in_charge
+
+
+def test_a_lab_does_not_wait_for_its_slow_machine():
+    for secret in range(10):
+        fleet = drawing(4, veterans=range(4), secret=str(secret))
+        fleet.members["1"].step_time_us *= 10
+        assert sorted(fleet.ask()) == ["0", "2", "3"]
+
+
+def test_two_liars_that_are_drawn_together_are_outvoted():
+    fleet = drawing(10, veterans=range(10))
+    for peer, loss in zip(fleet.ask(), (0.1, 0.1, 2.0), strict=True):
+        fleet.answer(peer, loss)
+    while further := receivers(fleet.delegation.ask_more_if_disputed(1)):
+        assert fleet.delegation.conclude(1) is None
+        for peer in further:
+            fleet.answer(peer, 2.0)
+    result = fleet.delegation.conclude(1)
+    assert (result.loss, len(result.peers)) == (2.0, 7)
