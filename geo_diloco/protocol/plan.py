@@ -83,7 +83,12 @@ class FleetPlan:
     @property
     def resting(self) -> frozenset[PeerId]:
         """The learners that would not bring the run's end nearer."""
-        return frozenset(each.peer for each in self.own_batches if each.batch_size == 0)
+        return frozenset(self.resting_in_order)
+
+    @property
+    def resting_in_order(self) -> tuple[PeerId, ...]:
+        """The resting learners, in the order in which they will train again."""
+        return tuple(each.peer for each in self.own_batches if each.batch_size == 0)
 
 
 def has_adaptive_budget(rules: RunRules) -> bool:

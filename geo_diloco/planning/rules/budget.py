@@ -44,6 +44,7 @@ class BudgetKeeper(Keeper):
         self._settled_at = settled_at if fleet.num_commits else 0
         self._change = Wish(sweeps=0)
         self._rest = Wish(sweeps=REST_SWEEPS)
+        self._arrivals: list[PeerId] = []
         self._sweep_tokens = inf
         """The tokens between two merges of a fragment that the budget allows for."""
         self._counted_commits = fleet.num_commits
@@ -82,8 +83,18 @@ class BudgetKeeper(Keeper):
         plan = self._with_rates(plan, fleet, shape, now, is_rescaled=is_rescaled)
         if not is_adaptive:  # an owner who has set the budget wants every learner
             return with_resting(plan, ())
-        resting = _resting(plan, fleet, present, speeds)
-        return with_resting(plan, resting) if self._rest.is_due(resting != plan.resting, fleet, now) else plan
+        resting = _resting(plan, fleet, present, speeds, self._ranked(plan, fleet, speeds))
+        return with_resting(plan, resting) if self._rest.is_due(set(resting) != plan.resting, fleet, now) else plan
+
+    def _ranked(self, plan: FleetPlan, fleet: FleetView, speeds: Mapping[PeerId, float]) -> list[PeerId]:
+        """Return the fastest learners first, and of equal ones those that came first. An id decides nothing.
+
+        `speeds` are all equal in a large fleet, so the measured rates count too.
+        """
+        known = dict.fromkeys((*self._arrivals, *plan.resting_in_order, *speeds))
+        self._arrivals = [peer for peer in known if peer in speeds]
+        rates = {each.peer: each.proven_rate for each in fleet.learners}
+        return sorted(self._arrivals, key=lambda peer: (-speeds[peer], -rates[peer]))
 
     def _planned_shape(self, plan: FleetPlan, fleet: FleetView, present: FleetShape) -> FleetShape:
         """Return the shape that the budget and the rates are for."""
@@ -168,18 +179,18 @@ def _trained(fleet: FleetView) -> int:
     return min(fleet.rules.stop.tokens, fleet.merged_tokens + fleet.unmerged_tokens)
 
 
-def _resting(plan: FleetPlan, fleet: FleetView, shape: FleetShape, speeds: Mapping[PeerId, float]) -> frozenset[PeerId]:
-    """Return the learners that should rest. Nobody does if the others lack its data."""
-    resting = plan.resting
+def _resting(
+    plan: FleetPlan, fleet: FleetView, shape: FleetShape, speeds: Mapping[PeerId, float], ranked: list[PeerId]
+) -> list[PeerId]:
+    """Return the learners that should rest, the next to train first. Nobody does if the others lack its data."""
     if not fleet.has_begun or fleet.rules.unlike_data:
-        return resting
-    ranked = sorted(speeds, key=lambda peer: (-speeds[peer], peer))
+        return list(plan.resting_in_order)
+    line = [peer for peer in plan.resting_in_order if peer in speeds]
     present = sum(each.is_expected for each in fleet.learners)
     count = max(fleet.rules.sync.quorum, useful_learners(shape, present, [speeds[peer] for peer in ranked]))
-    if count == present:
-        return resting
-    if count > present:
-        woken = [peer for peer in ranked if peer in resting][: count - present]
-        return resting.difference(woken)
+    if count >= present:
+        return line[count - present :]
+    resting = plan.resting
     working = [peer for peer in ranked if peer not in resting]
-    return resting.intersection(speeds).union(working[count:])
+    resting = resting.union(working[count:])
+    return [peer for peer in ranked if peer in resting]

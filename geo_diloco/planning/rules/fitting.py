@@ -53,7 +53,7 @@ class QualityRun(RunKind):
         unusual = {peer: count for peer, count in tokens.items() if count != usual}
         steps = [OwnBatch(peer, size) for peer, count in unusual.items() for size in (sequences(count), count)]
         plan = replace(plan, batch_size=sequences(usual), step_samples=usual, own_batches=tuple(steps))
-        return with_resting(plan, current.resting)
+        return with_resting(plan, current.resting_in_order)
 
     @abstractmethod
     def _with_momenta(

@@ -5,7 +5,7 @@ The syncer applies them to its learners, and `init` to the fleets for which it e
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from math import inf
 
@@ -72,10 +72,10 @@ def _step_share(rules: RunRules, speed_share: float) -> float:
     return min(1.0, speed_share * max(1.0, total_steps(rules) / STEPS_ENOUGH))
 
 
-def with_resting(plan: FleetPlan, resting: Collection[PeerId]) -> FleetPlan:
-    """Return the plan in which exactly these learners rest. One whose rest ends takes the usual step."""
+def with_resting(plan: FleetPlan, resting: Sequence[PeerId]) -> FleetPlan:
+    """Return the plan in which exactly these learners rest, in order. One whose rest ends takes the usual step."""
     working = (each for each in plan.own_batches if each.batch_size and each.peer not in resting)
-    return replace(plan, own_batches=(*working, *(OwnBatch(peer, 0) for peer in sorted(resting))))
+    return replace(plan, own_batches=(*working, *(OwnBatch(peer, 0) for peer in resting)))
 
 
 def first_beta(beta: float, learners: float) -> float:

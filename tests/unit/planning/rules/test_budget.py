@@ -157,6 +157,28 @@ def test_a_new_syncer_keeps_the_budget_while_the_learners_return():
     assert fleet.rules.stop.tokens == pytest.approx(BUDGET, abs=1)
 
 
+def test_in_a_large_fleet_the_slowest_rest_and_the_first_in_line_trains_next():
+    fleet = Fleet([1 + number / 300 for number in range(300)], smallest_step=512)
+    fleet.train()
+    line = [int(peer) for peer in fleet.plan.resting_in_order]
+    assert 200 < len(line) < 300
+    assert line == list(range(len(line)))[::-1]
+    fleet.speeds = {number: fleet.speeds[number] for number in line}
+    fleet.review(1)
+    assert not fleet.plan.resting
+
+
+def test_of_equal_learners_the_latest_rest_whatever_their_ids():
+    fleet = Fleet([], smallest_step=512)
+    fleet.speeds = dict.fromkeys(range(900, 970), 1)
+    fleet.train()
+    working = {str(number) for number in fleet.speeds} - fleet.plan.resting
+    fleet.speeds = dict.fromkeys(range(100, 130), 1) | fleet.speeds
+    fleet.train()
+    assert not working & fleet.plan.resting
+    assert fleet.plan.resting_in_order[-30:] == tuple(map(str, range(100, 130)))
+
+
 def test_learners_that_would_cost_quality_rest_until_they_are_needed():
     fleet = Fleet([1] * 24, smallest_step=512)
     fleet.train()
