@@ -45,6 +45,7 @@ class PeerReader:
         self._downloads = BlobStore(session.run_dir.cache / "downloads")
         self._downloads.sweep(())
         self._downloading: set[BlobRef] = set()
+        self._has_downloaded = False
         self._download_ended = threading.Condition()
         self._config = config
         self._data = self._data_for(config)
@@ -203,8 +204,13 @@ class PeerReader:
         with self._download_ended:  # chunks with the same content share one file
             self._download_ended.wait_for(lambda: ref not in self._downloading)
             self._downloading.add(ref)
+            is_first = not self._has_downloaded
+            self._has_downloaded = True
         try:
-            download = self._downloader.fetch(ref, self._downloads, "the corpus")
+            if is_first:  # the later ones are read ahead
+                download = self._downloader.fetch_with_progress(ref, self._downloads, "the first part of the corpus")
+            else:
+                download = self._downloader.fetch(ref, self._downloads, "the corpus")
             self._session.thread.wait(download, check=self._data.check_open)
             try:
                 return self._downloads.get(ref)

@@ -17,7 +17,7 @@ from typing import Any, Literal, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from geo_diloco.common.observability import EventLog
+from geo_diloco.common.observability import EventLog, duration_text
 from geo_diloco.config import PeerConfig
 from geo_diloco.data.mixture import Mixture
 from geo_diloco.data.streaming import (
@@ -43,6 +43,7 @@ MEMORY_SHARE = 0.02
 """The buffer's largest share of the free memory, and of `--max-memory`."""
 CHUNKS_MAX = 1024
 FETCHES_MAX = 8
+EXPLAIN_S = 30.0
 CLOSE_S = 1.0
 
 
@@ -61,7 +62,7 @@ def read_ahead(
     cores = min(num_processors(), config.threads or num_processors())
     warn = functools.partial(log.note, "tokenizer", level="warning")
     source.encoder.use_workers(cores, lambda num_bytes: has_room(num_bytes + limit_bytes), warn)
-    return ReadAhead(source, limit_bytes)
+    return ReadAhead(source, limit_bytes, functools.partial(log.note, "corpus"))
 
 
 class Position(NamedTuple):
@@ -82,8 +83,18 @@ class _Job:
 class ReadAhead:
     """The sequences of a source, from a buffer. One thread reads them, and any may call `expect` and `close`."""
 
-    def __init__(self, source: ChunkSource | Mixture, limit_bytes: int = BYTES_MAX) -> None:
-        """While the buffer holds `limit_bytes`, a chunk is fetched only if the reader waits for it."""
+    def __init__(
+        self,
+        source: ChunkSource | Mixture,
+        limit_bytes: int = BYTES_MAX,
+        say: Callable[[str], None] = lambda text: None,
+    ) -> None:
+        """While the buffer holds `limit_bytes`, a chunk is fetched only if the reader waits for it.
+
+        `say` is told about a long wait.
+        """
+        self._say = say
+        self._last_wait_s: float | None = None
         self._source = source
         self._limit_bytes = limit_bytes
         self._parts_of = functools.lru_cache(2 * CHUNKS_MAX)(source.parts_of)
@@ -149,13 +160,22 @@ class ReadAhead:
             if job.stage != "done":
                 self._awaited = chunk
                 self._replan()
-                self._changed.wait_for(lambda: job.stage == "done" or self._is_closed)
+                self._wait_until_done(job)
                 self._awaited = None
             if isinstance(job.result, np.ndarray):
                 return job.result
             if isinstance(job.result, Exception):
                 raise job.result
             raise self._failure
+
+    def _wait_until_done(self, job: _Job) -> None:
+        began = time.monotonic()
+        while not self._changed.wait_for(lambda: job.stage == "done" or self._is_closed, EXPLAIN_S):
+            work = "tokenised" if job.stage in ("fetched", "encoding") else "read"
+            waited = duration_text(time.monotonic() - began)
+            last = "" if self._last_wait_s is None else f"; the last wait took {duration_text(self._last_wait_s)}"
+            self._say(f"training has waited {waited} for a chunk of the corpus to be {work}{last}")
+        self._last_wait_s = time.monotonic() - began
 
     def _replan(self) -> None:
         self._must_plan = True

@@ -8,8 +8,8 @@ import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 
-from geo_diloco.common.observability import EventLog, Level, TaskProgress, compared_sizes
-from geo_diloco.common.retry import Backoff
+from geo_diloco.common.observability import PROGRESS_EVERY_S, EventLog, Level, TaskProgress, compared_sizes
+from geo_diloco.common.retry import Backoff, cancel_all
 from geo_diloco.config.peer import other_disk_remedy
 from geo_diloco.errors import DiskShortageError, TransferError
 from geo_diloco.manifest import Asset
@@ -85,6 +85,20 @@ class Downloader:
             following = group.create_task(follow_downloads(self._transfers, what, finished, progress))
             await asyncio.wait([group.create_task(work()) for _ in range(PARALLEL_DOWNLOADS)])
             following.cancel()
+
+    async def fetch_with_progress(self, ref: BlobRef, store: BlobStore, what: str) -> None:
+        """Download one blob, and show the time left if that takes a while."""
+
+        async def show() -> None:
+            await asyncio.sleep(PROGRESS_EVERY_S)
+            progress = TaskProgress(self._log, "download", f"downloading {what}", ref.size)
+            await follow_downloads(self._transfers, what, (), progress)
+
+        showing = asyncio.create_task(show(), name="progress")
+        try:
+            await self.fetch(ref, store, what)
+        finally:
+            await cancel_all([showing])
 
     async def fetch(self, ref: BlobRef, store: BlobStore, what: str) -> None:
         """Download one blob, retrying until some peer has it."""

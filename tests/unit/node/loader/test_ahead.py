@@ -150,3 +150,17 @@ def test_a_learner_without_shares_holds_nothing():
         assert not buffer._jobs
     with pytest.raises(DataError, match="has left"):
         next(sequences)
+
+
+def test_a_long_wait_for_a_chunk_is_explained(monkeypatch):
+    monkeypatch.setattr("geo_diloco.node.loader.ahead.EXPLAIN_S", 0.01)
+    said = []
+    is_said = threading.Event()
+
+    def say(text):
+        said.append(text)
+        is_said.set()
+
+    with closing(ReadAhead(chunks(lambda number: is_said.wait(60)), say=say)) as buffer:
+        next(iter(buffer.sequences(0, 0, 0)))
+    assert "for a chunk of the corpus to be read" in said[0]
