@@ -30,6 +30,7 @@ from geo_diloco.node.handlers.rollback import RollbackHandler
 from geo_diloco.node.handlers.syncer import SyncerHandler
 from geo_diloco.node.search import try_peer
 from geo_diloco.node.services.activity import ActivityMeter
+from geo_diloco.node.services.admission import AdmissionKeeper
 from geo_diloco.node.services.compaction import Compactor
 from geo_diloco.node.services.history import RunHistory, learning_rate
 from geo_diloco.node.services.locator import PeerLocator, directory_status
@@ -37,6 +38,7 @@ from geo_diloco.node.services.progress import ProgressLogger
 from geo_diloco.node.services.relays import RelayService
 from geo_diloco.node.services.snapshots import SnapshotKeeper
 from geo_diloco.node.startup.contacts import ContactBook
+from geo_diloco.protocol.access import Rights
 from geo_diloco.protocol.chain.ledger import SERIES_MAX
 from geo_diloco.protocol.events import AmendmentAsked, HandoverAsked
 from geo_diloco.protocol.messages import BlobRef, Envelope, NamedPeer, Record, Reform
@@ -51,6 +53,7 @@ from geo_diloco.runtime.server.app import HttpServer
 from geo_diloco.runtime.server.responses import Refusal
 from geo_diloco.runtime.transfer.context import TransferContext
 from geo_diloco.runtime.transfer.sources import SourcePool
+from geo_diloco.runtime.wire.places import PlaceAnswer
 from geo_diloco.runtime.wire.releases import MADE_PRIVATE, RunFeature, newest_feature
 from geo_diloco.runtime.wire.samples import Sample, SamplesInfo
 from geo_diloco.runtime.wire.signed import Order, Signed, open_amendment
@@ -82,6 +85,7 @@ class ServedNode(Protocol):
     meter: ActivityMeter
     progress: ProgressLogger
     backups: BackupScheduler | None
+    admission: AdmissionKeeper
 
 
 class AdminHandler:
@@ -166,6 +170,7 @@ class Endpoints:
             kept_free=8 * sum(ctx.layout.num_elements),  # a snapshot: weights and momentum in float32
         )
         self._server.versions.feature = self._newest_feature
+        self._server.ask_place = self._ask_place
         self.relays = RelayService(ctx, self._server)
 
     @property
@@ -208,9 +213,15 @@ class Endpoints:
     def begin(self, node: ServedNode, host: str) -> None:
         """Answer requests from `node`, whose state machine has loaded the chain. `host` is as in its `Hello`."""
         self._begun = node
+        self._server.take_places = lambda places: node.admission.take_copy(places)
         ctx = self._ctx
         node.links.names.keep_in(ctx.run_dir.root)
         node.links.names.learn([NamedPeer(ctx.identity.peer_id, host, True)])
+
+    def _ask_place(self, rights: Rights | None) -> PlaceAnswer:
+        if not self.has_begun:
+            raise Refusal(503, "not-now", "this peer is still starting")
+        return self._node.admission.ask(rights)
 
     async def _syncers_status(self) -> RunStatus | None:
         urls = self._node.sources.urls()
@@ -318,6 +329,7 @@ class Endpoints:
             disk_bytes=self.disk_bytes,
             lease_ms=None if lease_until is None else lease_until - now,
             mirror=self.why_no_mirror() or None,
+            num_waiting=node.admission.num_waiting,
             access=access_status(ctx, node.links),
             backup=node.backups.status() if node.backups else None,
             relay=self._server.relay_status(),

@@ -38,7 +38,7 @@ from geo_diloco.runtime.discovery import records
 from geo_diloco.runtime.discovery.contacts import Contacts, contacts_from_json
 from geo_diloco.runtime.net.relay import is_dialable
 from geo_diloco.runtime.storage import pieces
-from geo_diloco.runtime.wire import credentials, invite, relay, signed
+from geo_diloco.runtime.wire import credentials, invite, places, relay, signed
 from geo_diloco.runtime.wire.authorization import Authorization
 from geo_diloco.runtime.wire.identity import Identity, verify
 from geo_diloco.runtime.wire.urls import url_from_address
@@ -282,6 +282,11 @@ TARGETS = {
     "manifest": Target(manifest_from_bytes, errors.ManifestError, _MANIFESTS),
     "layout": Target(lambda data: Layout.from_json(_text(data)).digest, errors.LayoutError, [_LAYOUT]),
     "index": Target(_index, errors.DataError, _index_seeds()),
+    "places": Target(
+        lambda data: places.parse_places(places.PlaceList, data),
+        errors.RemoteProtocolError,
+        [places.PlaceList(holders=[PEER], machines={PEER: [PEER]}).model_dump_json().encode()],
+    ),
     "chunk": Target(lambda data: list(chunks.decode_chunk(data)), errors.DataError, [_CHUNK]),
     "shard": Target(_shard, errors.DataError, _shard_seeds()),
 }

@@ -31,6 +31,9 @@ def invite(
     ] = "learner",
     expires: Annotated[str, typer.Option(help="When access ends, such as 12h or 7d from now.")] = "never",
     name: Annotated[str, typer.Option(help="Name for `status` and `revoke`. [default: ROLE-NUMBER]")] = "",
+    machines: Annotated[
+        int, typer.Option(metavar="N", help="The most machines that may ever join with it. 0 sets no limit.")
+    ] = 0,
     contacts: options.Contacts = None,
     as_json: AsJson = False,
 ) -> None:
@@ -40,7 +43,9 @@ def invite(
     """
     from geo_diloco.tools.admin.access.invites import create_invite
 
-    result = create_invite(_folder(run_dir), role=role, name=name, expires=expires, contacts=contacts or ())
+    result = create_invite(
+        _folder(run_dir), role=role, name=name, expires=expires, machines=machines, contacts=contacts or ()
+    )
     if not as_json:
         say(f"{role} invite {result['name']!r}, expires {text.expiry(result['expires'])}:", err=True)
     _report(result, [result["invite"]], as_json)
@@ -75,6 +80,9 @@ def rotate_token(
     keep_connected: Annotated[
         bool, typer.Option("--keep-connected", help="Also keep the learners and viewers that are connected now.")
     ] = False,
+    private: Annotated[
+        bool, typer.Option("--private", help="Also make an open run private. This is permanent.")
+    ] = False,
     contacts: options.Contacts = None,
     as_json: AsJson = False,
 ) -> None:
@@ -84,7 +92,9 @@ def rotate_token(
     """
     from geo_diloco.tools.admin.access import invites
 
-    result = invites.rotate_token(_folder(run_dir), keep_connected=keep_connected, contacts=contacts or ())
+    result = invites.rotate_token(
+        _folder(run_dir), keep_connected=keep_connected, private=private, contacts=contacts or ()
+    )
     _report(result, text.rotation_lines(result), as_json)
 
 

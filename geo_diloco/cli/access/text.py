@@ -44,7 +44,9 @@ def policy_lines(result: Mapping[str, Any]) -> list[str]:
     if result["invites"]:
         lines.append(f"{'role':9}{'state':9}{'expires':22}name")
     lines += [
-        f"{each['role']:9}{each['state']:9}{expiry(each['expires']):22}{each['name']}" for each in result["invites"]
+        f"{each['role']:9}{each['state']:9}{expiry(each['expires']):22}{each['name']}"
+        + (f" (machines: at most {each['machines']})" if each["machines"] else "")
+        for each in result["invites"]
     ]
     return [*lines, f"revoked peers: {_ids(result, result['revoked_peers'])}", *_kept_lines(result)]
 

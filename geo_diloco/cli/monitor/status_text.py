@@ -86,7 +86,9 @@ def _named(status: RunStatus, lines: Sequence[str], *, keeps_ids: bool = False) 
 
 
 def _plan_lines(status: RunStatus) -> list[str]:
-    return [] if status.plan is None or status.finished else [f"plan: {status.plan.text[:500]}"]
+    plan = [] if status.plan is None else [f"plan: {status.plan.text[:500]}"]
+    places = [f"places: {status.places}, with {status.num_waiting} on the waiting list"] if status.places else []
+    return [] if status.finished else [*plan, *places]
 
 
 def _relay_lines(status: RunStatus) -> list[str]:

@@ -46,6 +46,7 @@ from geo_diloco.protocol.events import (
     EntryArrived,
     EntryStored,
     FragmentReplaced,
+    Tick,
     UpdateLost,
 )
 from geo_diloco.protocol.messages import BlobRef, Commit, Reform
@@ -109,6 +110,9 @@ class FollowerHandler:
         """For each fragment, the `FetchFragment` effects that are not answered yet."""
         self._missing: dict[Digest, Commit] = {}
         """On a peer that may skip updates, the commits whose updates it still wants, by entry digest."""
+        self._hold_reasons: set[str] = set()
+        self._dropped: dict[FragmentId, Version] = {}
+        """The newest version of each fragment whose update was given up while downloads were held."""
 
     def interpreters(self) -> Mapping[type, Interpreter]:
         driver = self._driver
@@ -119,6 +123,29 @@ class FollowerHandler:
             FetchFragment: self._start_replacement,
             Prune: self._prune,
         }
+
+    # ---- holding downloads back
+
+    @property
+    def is_held(self) -> bool:
+        return bool(self._hold_reasons)
+
+    def hold(self, reason: str) -> None:
+        """Download no updates or fragments until every reason is released. Entries are still followed."""
+        self._hold_reasons.add(reason)
+
+    def release(self, reason: str) -> None:
+        if reason in self._hold_reasons:
+            self._hold_reasons.remove(reason)
+            self._driver.feed(Tick())  # wakes the downloads
+
+    def _drop_replaced(self) -> None:
+        """Give up the updates that a held fragment's download will contain, so that their number stays bounded."""
+        seq = self._driver.core.ledger.seq
+        for digest, commit in list(self._missing.items()):
+            if self._num_replacements[commit.fragment] and commit.header.seq <= seq:
+                del self._missing[digest]
+                self._dropped[commit.fragment] = max(commit.version, self._dropped.get(commit.fragment, Version(0)))
 
     # ---- how far behind this peer is
 
@@ -231,6 +258,8 @@ class FollowerHandler:
         while True:
             await self._driver.wait_until(is_due)
             checked_seq = ledger.seq
+            if self.is_held:
+                self._drop_replaced()
             sizes: dict[FragmentId, dict[Digest, int]] = defaultdict(dict)
             for digest, commit in self._missing.items():
                 if commit.header.seq <= ledger.seq and not self._num_replacements[commit.fragment]:
@@ -278,7 +307,7 @@ class FollowerHandler:
             return False
 
         def is_due() -> bool:
-            is_resting = self._num_replacements[commit.fragment] > 0 and not self._is_elector()
+            is_resting = (self.is_held or self._num_replacements[commit.fragment] > 0) and not self._is_elector()
             return digest in self._missing and not is_resting
 
         while True:
@@ -373,7 +402,7 @@ class FollowerHandler:
         """Restore a fragment. Cancel any earlier request for it, which is for a version that a reform abandoned."""
         if (earlier := self._replacing.get(effect.fragment)) is not None:
             earlier.cancel()
-        task = asyncio.create_task(self._resync.replace(effect.fragment, effect.version))
+        task = asyncio.create_task(self._replace_unless_held(effect))
         self._replacing[effect.fragment] = task
         try:
             await asyncio.wait({task})
@@ -389,6 +418,17 @@ class FollowerHandler:
             if is_contained and not self._is_elector():
                 del self._missing[digest]
         return event
+
+    async def _replace_unless_held(self, effect: FetchFragment) -> FragmentReplaced:
+        """Fetch a version that contains the dropped updates, again if a hold has dropped more meanwhile."""
+        fragment = effect.fragment
+        while True:
+            await self._driver.wait_until(lambda: not self.is_held)
+            head = self._driver.core.ledger.heads[fragment].version  # a reform may have lowered it
+            dropped = min(head, self._dropped.pop(fragment, Version(0)))
+            event = await self._resync.replace(fragment, max(effect.version, dropped))
+            if fragment not in self._dropped:
+                return event
 
     # ---- pruning
 

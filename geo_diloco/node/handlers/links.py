@@ -108,6 +108,8 @@ class Links:
         self._take_policy = take_policy
         self.ignores: Callable[[Envelope], bool] = lambda envelope: False
         """Returns whether to treat a message as lost."""
+        self.admits: Callable[[ControlLink, Message], bool] = lambda link, message: True
+        """Returns whether the sender of a message may take part. If not, it has closed the link."""
         self._on_standby_message = heard
         self._log = log
         self._links: dict[PeerId, list[ControlLink]] = {}
@@ -155,6 +157,12 @@ class Links:
         if link is not None:
             link.send(line)
         return link is not None
+
+    def turn_away(self, peer: PeerId, code: str, detail: str) -> None:
+        """Send a refusal that is not the core's, and close the peer's links."""
+        chain = self._driver.core.chain
+        self._send(Send(peer, chain.branch, chain.term, Refuse(reason=code, detail=detail, term=chain.term)))
+        self._close(CloseConnection(peer, detail))
 
     def _open_link(self, peer: PeerId) -> ControlLink | None:
         return next((link for link in reversed(self._links.get(peer, [])) if not link.is_closing), None)
@@ -242,7 +250,7 @@ class Links:
 
     def _deliver(self, link: ControlLink, envelope: Envelope) -> None:
         message = self._take_names(link, envelope.message)
-        if self.ignores(envelope):
+        if self.ignores(envelope) or not self.admits(link, message):
             return
         self._driver.feed(
             Received(

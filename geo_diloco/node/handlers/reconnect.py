@@ -99,6 +99,9 @@ class Reconnector:
         """Whether another peer has answered since then, and is not the syncer."""
         self._is_leaving = False
         self.refused: RefusedError | None = None
+        self.may_search = asyncio.Event()
+        """Cleared while the peer waits for a place."""
+        self.may_search.set()
 
     def interpreters(self) -> Mapping[type, Interpreter]:
         return {SeekSyncer: self._seek}
@@ -139,6 +142,7 @@ class Reconnector:
             if self._is_syncer():
                 await self._driver.wait_until(lambda: not self._is_syncer() or self._is_leaving)
                 continue
+            await self.may_search.wait()
             if await self._search_once():
                 backoff.reset()
             if self._hint is None and not self._has_stopped():
@@ -164,7 +168,7 @@ class Reconnector:
             await self._end_dials()
 
     def _is_interrupted(self) -> bool:
-        return self._has_stopped() or self._is_syncer() or self._hint is not None
+        return self._has_stopped() or self._is_syncer() or self._hint is not None or not self.may_search.is_set()
 
     def _has_stopped(self) -> bool:
         return self._is_leaving or self.refused is not None
@@ -271,6 +275,7 @@ class Reconnector:
             address = address_from_url(dial.place[1])
             text = "lost the syncer, searching for it" if dial.has_served else "found no syncer here, trying others"
             text = "this peer is the syncer now" if self._is_syncer() else f"{text}: {reason}"
+            text = text if self.may_search.is_set() else f"the syncer turned this learner away: {reason}"
             is_expected = self._is_finished() or self._is_syncer() or (dial.task.cancelled() and not dial.has_served)
             level: Level = "debug" if is_expected else "warning" if dial.has_served else "info"
             self._log.note(f"link {address}", text, level=level)

@@ -243,7 +243,9 @@ class Node(ABC):
             self._spawn(self.description.run(), name="description")
         self._spawn(self.compactor.run(), name="compaction")
         self.links.ignores = self._catch_up.is_premature
-        catch_up = self._catch_up.run(self.follower.refused, lambda: self.reconnector.connection != 0)
+        catch_up = self._catch_up.run(
+            self.follower.refused, lambda: self.reconnector.connection != 0 or self.follower.is_held
+        )
         self._spawn(catch_up, name="catch up")
         self._spawn(self.follower.skip_outweighed_updates(), name="skip updates")
         if not self.ctx.trains:

@@ -48,6 +48,7 @@ from geo_diloco.node.loader.data import PeerData
 from geo_diloco.node.machine.hardware import describe_machine
 from geo_diloco.node.roles.base import Node
 from geo_diloco.node.search import open_directory
+from geo_diloco.node.services.admission import AdmissionKeeper
 from geo_diloco.node.services.proof import ProofCache
 from geo_diloco.node.startup.contacts import ContactBook
 from geo_diloco.node.startup.found import FounderInfo, state_digests, write_founder_info
@@ -218,6 +219,8 @@ class ListeningNode(Node):
         self.rollback = RollbackHandler(
             ctx, driver, self.syncer.put_update, lambda: evaluation.has_diverged, self.kept.replacing_weights
         )
+        self.admission = AdmissionKeeper(ctx, driver, self.links, transfers.session, self.sources.url_of)
+        self.links.admits = self.admission.admits
         self.backups: BackupScheduler | None = None
         if ctx.config.backup:
             self.backups = BackupScheduler(ctx, self.core, self.keeper, self.compactor, self.locator)
@@ -242,6 +245,8 @@ class ListeningNode(Node):
         await self._begin()
         self._endpoints.begin(self, self._host)
         self._spawn(self._tune(), name="tuning")
+        self._spawn(self.admission.run(), name="places")
+        self._spawn(self.admission.send_copies(), name="copies of places")
         self._spawn(self._report_moving_bytes(), name="closing")
         self._spawn(self.rollback.watch(), name="loss")
         self._spawn(self._evaluation.archive_periodically(self.driver), name="archive")

@@ -37,6 +37,7 @@ from geo_diloco.node.machine.memory import available_memory
 from geo_diloco.node.roles.base import LEAVE_S, UPDATES_BYTES_KEPT, Node
 from geo_diloco.node.services.backlog import BacklogGate
 from geo_diloco.node.services.locator import directory_status
+from geo_diloco.node.services.waits import Waits
 from geo_diloco.node.startup.abandoned import set_aside_if_abandoned
 from geo_diloco.node.startup.join import (
     JoinContext,
@@ -46,18 +47,19 @@ from geo_diloco.node.startup.join import (
     reusable_blobs,
 )
 from geo_diloco.numerics.fragments import Layout, bytes_from_vector
+from geo_diloco.protocol.ballots import Refuse
 from geo_diloco.protocol.chain.series import loss_curve
 from geo_diloco.protocol.effects import PersistAccounts, ReadyToLeave, TokensMerged
 from geo_diloco.protocol.events import ChainBase, Resumed, SnapshotLoaded, StartRequested, StopRequested
-from geo_diloco.protocol.messages import Snapshot, completed_rollback
+from geo_diloco.protocol.messages import Message, Snapshot, completed_rollback
 from geo_diloco.protocol.metrics import signed
 from geo_diloco.protocol.status import PeerStatus
 from geo_diloco.runtime.driver import Interpreter
 from geo_diloco.runtime.storage.snapshots import snapshot_loaded_event, snapshots_in
+from geo_diloco.runtime.wire.places import FULL
 from geo_diloco.runtime.wire.status import LossRow, RunStatus, schedule_info, with_code, with_reported
 from geo_diloco.tape import from_json, tokens_lost_after
 
-REST_REASON = "this learner would not bring the end of the run nearer"
 WELCOME_WAIT_S = 5.0
 """How long a learner waits to be admitted before it trains without a syncer."""
 SAVE_NOTE_S = 5.0
@@ -117,6 +119,7 @@ class OutboundLauncher:
                 await self._restore_snapshot(ctx, kept[-1])
             if ctx.loaded is None:
                 place = await catch_up(join, ctx)
+            await join.stop_keeping_place()
             theta = [ctx.outer.theta(FragmentId(p)) for p in range(layout.num_fragments)]
             resumed = None if accounts is None else _resumed(ctx, accounts)  # reads the tape before the node writes
             # If the checkpoint was removed, only a syncer knows which step numbers this peer has used.
@@ -178,6 +181,7 @@ class OutboundNode(Node):
         self._last_save: int | None = None
         self.learner: LearnerHandler | None = None
         self._backlog = BacklogGate(self.driver, self.follower, control, ctx.log, self._can_catch_up)
+        self._waits = Waits(ctx, self.driver, control, self.follower, self.reconnector, self._backlog)
         own: dict[type, Interpreter] = {}
         if ctx.trains:
             self.learner = LearnerHandler(
@@ -203,8 +207,13 @@ class OutboundNode(Node):
         if self.learner is not None and knows_step_number:
             self._spawn(self._start_without_syncer(self.learner), name="start training")
         self._spawn(self.progress.run(), name="progress")
-        if self.learner is not None and self.core.rules.keeps_quality:
-            self._spawn(self._rest_when_planned(), name="rest")
+        if self.learner is None:
+            return
+        self._spawn(self._waits.wait_for_places(self.join.place_seeker()), name="waiting list")
+        self._spawn(self._waits.explain_first_merge(), name="first merge")
+        self._spawn(self._waits.explain_missing_syncer(), name="missing syncer")
+        if self.core.rules.keeps_quality:
+            self._spawn(self._waits.rest_when_planned(self._finish_incomplete), name="rest")
 
     async def wait_until_ready(self) -> None:
         """Wait until the learner may take its first step, or will take none."""
@@ -216,18 +225,12 @@ class OutboundNode(Node):
 
     def _can_catch_up(self) -> bool:
         assert self.learner is not None
-        return self.reconnector.connection != 0 and not self.learner.mailbox.is_over
+        return self.reconnector.connection != 0 and not (self.learner.mailbox.is_over or self.follower.is_held)
 
-    async def _rest_when_planned(self) -> None:
-        def should_rest() -> bool:
-            plan = self.core.ledger.plan
-            return plan is not None and self.core.peer in plan.resting
-
-        while True:
-            await self.driver.wait_until(should_rest)
-            self.control.pause(REST_REASON)
-            await self.driver.wait_until(lambda: not should_rest())
-            self.control.resume(REST_REASON)
+    def _on_standby_message(self, peer: PeerId, message: Message) -> None:
+        super()._on_standby_message(peer, message)
+        if isinstance(message, Refuse) and message.reason == FULL:
+            self._waits.is_turned_away.set()
 
     async def _start_without_syncer(self, learner: LearnerHandler) -> None:
         may_be_admitted = True

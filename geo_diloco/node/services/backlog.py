@@ -10,7 +10,7 @@ import asyncio
 import math
 from collections.abc import Callable
 
-from geo_diloco.common.observability import EventLog, size_text
+from geo_diloco.common.observability import EventLog, duration_text, size_text
 from geo_diloco.learner.lifecycle.control import TrainingControl
 from geo_diloco.node.handlers.follower import FollowerHandler
 from geo_diloco.runtime.driver import Driver
@@ -59,19 +59,26 @@ class BacklogGate:
                 await self.wait_until_current()
                 self._control.resume(PAUSE_REASON)
 
-    async def wait_until_current(self) -> None:
-        """Wait until the learner has caught up, has no syncer to catch up with, or is due for its trial."""
+    async def wait_until_current(self, trial_after_s: float = 0.0) -> None:
+        """Wait until the learner has caught up, has no syncer to catch up with, or is due for its trial.
+
+        After a rest, the link seems to lose ground until it has been measured again, which `trial_after_s` allows for.
+        """
         now = asyncio.get_running_loop().time
         began = now()
         noted_at = -math.inf
+        first_bytes = 0
         while self._follower.is_fetching_entries or self._sweeps_behind() > 1:
-            is_trial_due = self._driver.core.is_losing_ground and not self._has_had_trial
+            is_losing_ground = self._driver.core.is_losing_ground and now() - began >= trial_after_s
+            is_trial_due = is_losing_ground and not self._has_had_trial
             if is_trial_due or not self._can_catch_up():
                 return
             is_known = self._sweeps_behind() > 1
             if is_known and now() - began >= GRACE_S and now() - noted_at >= NOTE_EVERY_S:
                 noted_at = now()
-                self._log.note("catching up", self._backlog_text())
+                first_bytes = max(first_bytes, self._follower.bytes_behind)
+                rate = (first_bytes - self._follower.bytes_behind) / (now() - began)
+                self._log.note("catching up", self._backlog_text(rate, is_losing_ground=is_losing_ground))
             await asyncio.sleep(POLL_S)
         self._has_had_trial = False
         if noted_at > began:
@@ -83,9 +90,11 @@ class BacklogGate:
     def _is_far_behind(self) -> bool:
         return self._sweeps_behind() > PAUSE_SWEEPS and self._can_catch_up()
 
-    def _backlog_text(self) -> str:
+    def _backlog_text(self, bytes_per_s: float, *, is_losing_ground: bool) -> str:
+        """`bytes_per_s` is the rate at which the backlog has shrunk."""
         follower = self._follower
         text = f"{follower.num_updates_behind} merges behind the run, {size_text(follower.bytes_behind)} to fetch"
-        if self._driver.core.is_losing_ground:
+        if is_losing_ground:
             return f"{text}; the run's updates come faster than this learner downloads them, so training waits"
-        return f"{text}; training waits for that"
+        left = f", about {duration_text(max(1.0, follower.bytes_behind / bytes_per_s))} more" if bytes_per_s else ""
+        return f"{text}; training waits for that{left}"

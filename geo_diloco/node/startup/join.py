@@ -70,6 +70,7 @@ from geo_diloco.node.startup.download import SnapshotDownload, blobs_of, interru
 from geo_diloco.node.startup.rebuild import store_initial_fragments
 from geo_diloco.node.startup.repair import open_chain
 from geo_diloco.node.startup.scratch import map_state_if_needed
+from geo_diloco.node.startup.waiting_list import PlaceSeeker
 from geo_diloco.numerics.fragments import Layout
 from geo_diloco.protocol.access import AccessRole
 from geo_diloco.protocol.messages import Snapshot
@@ -136,6 +137,8 @@ class JoinContext:
     """The base URL at which the run was found, or empty if this peer resumes while no other answers."""
     layout: Layout | None = None
     """The run's layout, if its model had to be checked before the assets were downloaded."""
+    place_keeper: asyncio.Task[None] | None = None
+    """Keeps this machine's place in a run that limits them, until the machine connects."""
 
     @property
     def session(self) -> Session:
@@ -160,6 +163,21 @@ class JoinContext:
 
     def downloader(self) -> Downloader:
         return Downloader(self.transfers, self.log, self.url, self._find_mirrors)
+
+    def place_seeker(self) -> PlaceSeeker:
+        return PlaceSeeker(self.session, self.manifest, self.log, self._find_mirrors)
+
+    async def take_place(self) -> None:
+        """Wait until the run has room. Raises RunOverError if it ends first, and RefusedError for a used-up invite."""
+        seeker = self.place_seeker()
+        answer = await seeker.wait(self.url)
+        if answer.is_finished and seeker.has_waited:
+            raise RunOverError("the run finished while this machine waited for a place; nothing was downloaded")
+        if answer.places:
+            self.place_keeper = asyncio.create_task(seeker.keep(), name="place")
+
+    async def stop_keeping_place(self) -> None:
+        await cancel_all([] if self.place_keeper is None else [self.place_keeper])
 
     def open_node(
         self, kind: Role, layout: Layout, config: PeerConfig, checkpoints_max: int = CHECKPOINTS_MAX
@@ -195,6 +213,7 @@ class JoinContext:
         return [url for url in dict.fromkeys([*urls, self.url]) if url]
 
     async def close(self) -> None:
+        await self.stop_keeping_place()
         async with asyncio.TaskGroup() as group:
             group.create_task(self.transfers.close())
             group.create_task(self.directory.close())
@@ -248,6 +267,8 @@ async def enter(
                 "the run's files", sum(asset.size for asset in join.manifest.assets), max_disk=config.max_disk
             )
             join.layout = await asyncio.to_thread(check_assets, join.manifest, config)
+            if join.url and not serves:
+                await join.take_place()
             verified = await fetch_base(join.manifest, run_dir, join.transfers.bandwidth.down, log)
             others = [each for each in join.manifest.assets if each not in verified]
             await join.downloader().fetch_assets(others, AssetStore(run_dir.assets))

@@ -18,12 +18,14 @@ from geo_diloco.runtime.wire.credentials import ROLES, Credential
 RECHECK_S = 2.0
 """How often open connections and transfers are checked against the policy and the clock."""
 STANDBYS_MAX = 1024
+LIMITED_INVITES_MAX = 32_768
 DENIAL_PARTS = {
     "missing": ("this run is private and the invite has no token", "ask the run's owner for an invite"),
     "invalid": ("the invite's token is wrong or was replaced", "ask the run's owner for a new invite"),
     "rotated": ("the run's owner rotated the token, which ended this invite", "ask for a new one"),
     "expired": ("the invite has expired", "ask the run's owner for a new one"),
     "revoked": ("the run's owner revoked this peer or its invite", "ask the owner for access"),
+    "used-up": ("this invite is in use on as many machines as it allows", "ask the run's owner for another"),
     "not-learner": ("a viewer invite can't train", "use --no-train, or ask the run's owner for a learner invite"),
     "not-standby": ("only a standby invite can serve", "join as a learner, or ask the run's owner for one"),
     "tls-required": ("this run requires TLS", "a reverse proxy must also use it to reach the peer"),
@@ -72,6 +74,7 @@ class AccessControl:
             self._first_key = own.credential.key  # older manifests name no key, but every peer has the token
         self._stored_serial = policy.current.serial
         self._standbys: dict[PeerId, Credential | None] = {}
+        self._machines_max: dict[str, int] = {}
 
     @classmethod
     def without_roles(cls, own: Principal) -> AccessControl:
@@ -90,6 +93,10 @@ class AccessControl:
         if ROLES.index(rights.role) < ROLES.index(needed):
             raise AccessDenied(f"not-{needed}")
         return rights
+
+    def machines_max(self, invite: str) -> int:
+        """Return the limit of an invite that `check` has seen, or 0 if it has none. Only the syncer can enforce it."""
+        return self._machines_max.get(invite, 0)
 
     def is_standby(self, peer: PeerId) -> bool:
         """Whether the peer has standby rights now, by its identity or by a credential that it showed earlier."""
@@ -155,6 +162,8 @@ class AccessControl:
             raise AccessDenied("rotated" if credential.key == self._first_key else "invalid")
         if grant.generation < policy.generation:  # a later generation only means that our policy is out of date
             raise AccessDenied("rotated")
+        if grant.machines:
+            put_newest(self._machines_max, grant.key, grant.machines, LIMITED_INVITES_MAX)
         return Rights(peer=peer, role=grant.role, invite=grant.key, name=grant.name, expires=grant.expires)
 
     def _require_valid(self, rights: Rights) -> Rights:

@@ -42,6 +42,7 @@ from geo_diloco.runtime.net.sockets import READ_BYTES, bytes_acked, socket_facto
 from geo_diloco.runtime.storage.archive import LIST_BYTES_MAX, ArchivedSnapshot, list_from_json
 from geo_diloco.runtime.storage.pieces import PIECE_BYTES, blob_ref, num_pieces, status_from_headers
 from geo_diloco.runtime.wire.group import CHECK_IN_PATH, MESSAGE_BYTES_MAX
+from geo_diloco.runtime.wire.places import PLACE_BYTES_MAX, PLACE_LIST_BYTES_MAX, PlaceAnswer, PlaceList, parse_places
 from geo_diloco.runtime.wire.relay_list import RELAY_LIST_BYTES_MAX
 from geo_diloco.runtime.wire.releases import THIS_RELEASE
 from geo_diloco.runtime.wire.signed import LINE_BYTES_MAX, Signed
@@ -489,6 +490,22 @@ async def post_check_in(session: Session, base_url: str, check_in: bytes) -> byt
 async def exchange_relay_list(session: Session, base_url: str, signed: bytes) -> bytes:
     """Offer the owner's list of relays, and return the peer's, unverified. Either may be empty."""
     return await _post(session, f"{base_url}/v1/relays", signed, RELAY_LIST_BYTES_MAX)
+
+
+async def post_place(session: Session, base_url: str) -> PlaceAnswer:
+    """Ask for a place in the run. A server before 0.15.0 sets no limit."""
+    try:
+        return parse_places(PlaceAnswer, await _post(session, f"{base_url}/v1/place", b"", PLACE_BYTES_MAX))
+    except TransferRefused as exc:
+        if exc.status == 404:
+            return PlaceAnswer()
+        raise
+
+
+async def post_place_list(session: Session, base_url: str, places: PlaceList) -> PlaceList:
+    """Give a standby the syncer's list, and return the machines that the standby knows of."""
+    body = places.model_dump_json().encode()
+    return parse_places(PlaceList, await _post(session, f"{base_url}/v1/places", body, PLACE_LIST_BYTES_MAX))
 
 
 async def _post(session: Session, url: str, body: bytes, bytes_max: int) -> bytes:

@@ -21,6 +21,7 @@ from geo_diloco.common.description import DESCRIPTION_BYTES_MAX, Description, de
 from geo_diloco.common.relay_address import RelayAddress
 from geo_diloco.errors import ConfigError, RefusedError, RemoteProtocolError, TransferError
 from geo_diloco.manifest import PeerId, RunId
+from geo_diloco.protocol.access import Rights
 from geo_diloco.protocol.ballots import Ballot
 from geo_diloco.protocol.messages import BlobRef, Envelope, Hello
 from geo_diloco.runtime.discovery.contacts import Contacts
@@ -76,6 +77,7 @@ from geo_diloco.runtime.transfer.context import BandwidthLimits
 from geo_diloco.runtime.wire.authorization import Principal
 from geo_diloco.runtime.wire.cache import CacheKey
 from geo_diloco.runtime.wire.identity import Identity
+from geo_diloco.runtime.wire.places import PLACE_LIST_BYTES_MAX, PlaceAnswer, PlaceList, parse_places
 from geo_diloco.runtime.wire.relay_list import RELAY_LIST_BYTES_MAX
 from geo_diloco.runtime.wire.samples import SAMPLE_BYTES_MAX, LearnerSample, Sample
 from geo_diloco.runtime.wire.signed import MESSAGE_LINE_BYTES_MAX, ORDER_BYTES_MAX, Order, Signed, open_order
@@ -198,6 +200,10 @@ class HttpServer:
         self.relays: Registrations | None = None
         self.exchange_relays: Callable[[bytes], bytes] = lambda signed: b""
         """Takes a client's signed list of relays, and returns the newest. May raise RemoteProtocolError."""
+        self.ask_place: Callable[[Rights | None], PlaceAnswer] = lambda rights: PlaceAnswer()
+        """Answers a request for a place in the run. May raise Refusal."""
+        self.take_places: Callable[[PlaceList], PlaceList] = lambda places: PlaceList()
+        """Takes the syncer's list of places, and returns the machines that this peer knows of."""
         self._supplier: CacheSupplier | None = None
         self._offered_under = self._access.policy.current
         """The newest access policy that the relay's cache follows."""
@@ -224,6 +230,8 @@ class HttpServer:
             ("GET", "/v1/description", self._description),
             ("POST", "/v1/description", self._description),
             ("POST", "/v1/samples", self._samples),
+            ("POST", "/v1/place", self._place),
+            ("POST", "/v1/places", self._place_list),
             ("POST", "/v1/relays", self._relay_list),
             ("GET", "/v1/control", self._control),
             ("GET", "/v1/order", self._order_nonce),
@@ -417,6 +425,17 @@ class HttpServer:
         rights = rights_of(request)
         self._port.sampled(answers, None if rights is None else rights.peer)
         return await self._respond(request, b"", "text/plain")
+
+    async def _place(self, request: web.Request) -> web.StreamResponse:
+        answer = self.ask_place(rights_of(request))
+        return await self._respond(request, answer.model_dump_json().encode(), "application/json")
+
+    async def _place_list(self, request: web.Request) -> web.StreamResponse:
+        try:
+            places = parse_places(PlaceList, await read_all(request, "a list of places", PLACE_LIST_BYTES_MAX))
+        except RemoteProtocolError as exc:
+            raise Refusal(400, "malformed", exc.detail) from exc
+        return await self._respond(request, self.take_places(places).model_dump_json().encode(), "application/json")
 
     async def _relay_list(self, request: web.Request) -> web.StreamResponse:
         offered = await read_all(request, "a list of relays", RELAY_LIST_BYTES_MAX)

@@ -30,6 +30,8 @@ ROUTES = (
     RouteRule("GET", "/v1/description", "viewer", is_public=True),
     RouteRule("POST", "/v1/description", "learner"),
     RouteRule("POST", "/v1/samples", "learner"),
+    RouteRule("POST", "/v1/place", "viewer"),
+    RouteRule("POST", "/v1/places", "standby"),
     RouteRule("POST", "/v1/relays", "standby"),
     RouteRule("HEAD", "/v1/blobs/{digest}", "viewer", is_public=True),
     RouteRule("GET", "/v1/blobs/{digest}", "viewer", is_public=True),

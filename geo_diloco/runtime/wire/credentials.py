@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import base64
 import hashlib
+import re
 import secrets
 import struct
 from dataclasses import dataclass, replace
@@ -26,6 +27,9 @@ ROLES: tuple[AccessRole, ...] = ("viewer", "learner", "standby")
 NAME_CHARACTERS_MAX = 64
 _TERMS = struct.Struct(">BII")
 """The binary layout of a grant's role, token generation and expiry."""
+INVITE_MACHINES_MAX = 9999
+_LIMITED_NAME = re.compile(r"(.*) \[machines: ([1-9][0-9]{0,3})\]")
+"""A limit on machines is encoded as the end of the name, so that learners before 0.15.0 can use the invite."""
 _KEY_BYTES, _SIGNATURE_BYTES = 32, 64
 
 
@@ -41,10 +45,13 @@ class Grant:
     generation: int = 0
     """The token generation at issue. A rotation ends older grants."""
     signature: str = ""
+    machines: int = 0
+    """The most identities that may ever join with it; 0 for any number."""
 
     def __post_init__(self) -> None:
-        if len(self.name) > NAME_CHARACTERS_MAX or not self.name.isprintable():
-            raise InviteError(f"invite: a name has up to {NAME_CHARACTERS_MAX} printable characters")
+        room = NAME_CHARACTERS_MAX - len(self._name_suffix)
+        if len(self.name) > room or not self.name.isprintable():
+            raise InviteError(f"invite: a name has up to {room} printable characters")
         if not 0 <= self.expires < 1 << 32:
             raise InviteError("invite: the expiry must be before the year 2106")
 
@@ -64,14 +71,21 @@ class Grant:
         try:
             role, generation, expires = _TERMS.unpack_from(data, _SIGNATURE_BYTES)
             name, signature = data[_SIGNATURE_BYTES + _TERMS.size :].decode(), data[:_SIGNATURE_BYTES].hex()
-            return cls(
+            grant = cls(
                 key=key, role=ROLES[role], name=name, expires=expires, generation=generation, signature=signature
             )
+            limited = _LIMITED_NAME.fullmatch(name)
+            return grant if limited is None else replace(grant, name=limited[1], machines=int(limited[2]))
         except (struct.error, IndexError, InviteError) as exc:
             raise ValueError("malformed grant") from exc
 
+    @property
+    def _name_suffix(self) -> str:
+        return f" [machines: {self.machines}]" if self.machines else ""
+
     def _terms(self) -> bytes:
-        return _TERMS.pack(ROLES.index(self.role), self.generation, self.expires) + self.name.encode()
+        name = self.name + self._name_suffix
+        return _TERMS.pack(ROLES.index(self.role), self.generation, self.expires) + name.encode()
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,11 +140,20 @@ def token_key(token: str) -> str:
 
 
 def issue_grant(
-    owner: Identity, run: RunId, *, role: AccessRole, name: str = "", expires: int = 0, generation: int = 0
+    owner: Identity,
+    run: RunId,
+    *,
+    role: AccessRole,
+    name: str = "",
+    expires: int = 0,
+    generation: int = 0,
+    machines: int = 0,
 ) -> tuple[str, Grant]:
     """Return a new secret and its grant, for `Invite(secret=..., grant=...)`. Raises InviteError."""
     secret = secrets.token_urlsafe(16)
-    grant = Grant(key=token_key(secret), role=role, name=name, expires=expires, generation=generation)
+    grant = Grant(
+        key=token_key(secret), role=role, name=name, expires=expires, generation=generation, machines=machines
+    )
     return secret, grant.signed(owner, run)
 
 

@@ -33,7 +33,7 @@ def ejection_warning(manifest: RunManifest, status: RunStatus, changes: Changes)
         return ""
     names = _list_text([_peer_text(each, status) for each in ejected])
     warning = f"{requirement}, which ejects these peers until they upgrade: {names}"
-    if _loses_majority(status, {each.peer for each in ejected}):
+    if loses_majority(status, {each.peer for each in ejected}):
         warning += ". The other electors are no majority, so the run would stall until then"
     return warning
 
@@ -70,7 +70,7 @@ def _list_text(names: Sequence[str]) -> str:
     return printable(", ".join(names[:NAMED_MAX])) + more
 
 
-def _loses_majority(status: RunStatus, ejected: set[str]) -> bool:
+def loses_majority(status: RunStatus, ejected: set[str]) -> bool:
     """Whether the run depends on the ejected electors. An extension starts with the founder as the only elector."""
     election = status.election
     if election is None or status.finished or ejected.isdisjoint(election.roster):

@@ -38,6 +38,7 @@ class IssuedInvite:
     key: str
     expires: int
     generation: int
+    machines: int = 0
 
     def state(self, policy: AccessPolicy) -> str:
         if self.key in policy.revoked_invites:
@@ -87,7 +88,8 @@ class OwnerFolder:
 
     def record(self, grant: Grant | None) -> None:
         if grant is not None and all(each.key != grant.key for each in self.invites):
-            self.invites.append(IssuedInvite(grant.name, grant.role, grant.key, grant.expires, grant.generation))
+            issued = IssuedInvite(grant.name, grant.role, grant.key, grant.expires, grant.generation, grant.machines)
+            self.invites.append(issued)
             atomic_write(self.folder.root / INVITES_FILE, _INVITES.dump_json(self.invites, indent=1), mode=0o600)
 
     def token(self, generation: int) -> str:

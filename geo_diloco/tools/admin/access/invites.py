@@ -17,28 +17,60 @@ from geo_diloco.errors import ConfigError, DirectoryError
 from geo_diloco.node.folder.credentials import LEARNER_INVITE_NAME
 from geo_diloco.protocol.access import KEPT_MAX, AccessPolicy, AccessRole
 from geo_diloco.protocol.ballots import majority
-from geo_diloco.runtime.wire.credentials import NAME_CHARACTERS_MAX, ROLES, issue_grant, token_key
+from geo_diloco.runtime.wire.credentials import INVITE_MACHINES_MAX, NAME_CHARACTERS_MAX, ROLES, issue_grant, token_key
+from geo_diloco.runtime.wire.releases import FIRST_VERSION, MADE_PRIVATE, is_before
 from geo_diloco.tools.admin.access.folder import OwnerFolder, owner_folder
 from geo_diloco.tools.admin.access.publisher import PolicyPublisher, publishing
+from geo_diloco.tools.admin.ejection import loses_majority
 
 
 def create_invite(
-    run_dir: Path, *, role: AccessRole = "learner", name: str = "", expires: str = "never", contacts: Sequence[str] = ()
+    run_dir: Path,
+    *,
+    role: AccessRole = "learner",
+    name: str = "",
+    expires: str = "never",
+    machines: int = 0,
+    contacts: Sequence[str] = (),
 ) -> dict[str, Any]:
     """Sign a new invite. This needs no live peer, except to switch on roles in a run that has none."""
     if role not in ROLES:
         raise ConfigError(f"--role {role!r}: use one of {', '.join(ROLES)}")
     expiry = _expiry(expires)
+    if not 0 <= machines <= INVITE_MACHINES_MAX:
+        raise ConfigError(f"--machines {machines}: give a number from 1 to {INVITE_MACHINES_MAX}, or 0 for no limit")
+    if machines and role != "learner":
+        raise ConfigError(f"--machines limits only learners; leave it out with --role {role}")
     with owner_folder(run_dir, contacts) as owner:
         name = _checked_name(owner, name, role)
+        if machines:
+            asyncio.run(_check_servers_count_machines(owner))
         notes = [] if owner.policy.token_key else asyncio.run(_enable(owner, tls=False, roles=True))["notes"]
         run, generation = owner.run, owner.policy.generation
-        secret, grant = issue_grant(run.identity, run.run, role=role, name=name, expires=expiry, generation=generation)
+        secret, grant = issue_grant(
+            run.identity, run.run, role=role, name=name, expires=expiry, generation=generation, machines=machines
+        )
         owner.record(grant)
-        if owner.is_run_open and (role == "viewer" or (role == "learner" and expiry)):
+        if owner.is_run_open and (role == "viewer" or (role == "learner" and (expiry or machines))):
             notes.append("this run is open: anyone who knows its address can train, even without a valid invite")
         invite = replace(owner.template(), secret=secret, grant=grant).to_string()
         return {"invite": invite, **asdict(owner.invites[-1]), "notes": notes}
+
+
+async def _check_servers_count_machines(owner: OwnerFolder) -> None:
+    async with publishing(owner, waits=False) as publisher:
+        _require_current_servers(publisher, "--machines")
+
+
+def _require_current_servers(publisher: PolicyPublisher, flag: str) -> None:
+    """Raise ConfigError if a server that answers has a release that would not enforce the flag."""
+    for server in publisher.servers:
+        if is_before(server.status.version or FIRST_VERSION, MADE_PRIVATE.since):
+            peer = server.status.peer_names.id_of(server.status.peer)
+            raise ConfigError(
+                f"{flag}: the server {peer} has a release that can't enforce it, so nothing was changed",
+                remedy=f"upgrade the founder and the standbys to {MADE_PRIVATE.since} or newer, and repeat the command",
+            )
 
 
 def access(
@@ -63,21 +95,47 @@ def access(
         }
 
 
-def rotate_token(run_dir: Path, *, keep_connected: bool = False, contacts: Sequence[str] = ()) -> dict[str, Any]:
-    """Replace the token, which invalidates every invite. Connected electors and standbys keep their rights."""
+def rotate_token(
+    run_dir: Path, *, keep_connected: bool = False, private: bool = False, contacts: Sequence[str] = ()
+) -> dict[str, Any]:
+    """Replace the token, which invalidates every invite. Connected electors and standbys keep their rights.
+
+    With `private`, an open run admits only the holders of invites from then on.
+    """
     with owner_folder(run_dir, contacts) as owner:
-        return asyncio.run(_rotate(owner, keep_connected=keep_connected))
+        return asyncio.run(_rotate(owner, keep_connected=keep_connected, private=private))
 
 
-async def _rotate(owner: OwnerFolder, *, keep_connected: bool) -> dict[str, Any]:
+def _made_private(publisher: PolicyPublisher, policy: AccessPolicy) -> AccessPolicy:
+    """Return the policy that closes an open run. It keeps no peer whose release can't read it."""
+    if not policy.tls:
+        raise ConfigError("--private needs TLS, which this run does not require", remedy="run `access --tls` first")
+    _require_current_servers(publisher, "--private")
+    syncer = publisher.syncer
+    listed = (syncer.older_peers or []) if syncer else []
+    older = {each.peer for each in listed if is_before(each.version, MADE_PRIVATE.since)}
+    if syncer is not None and loses_majority(syncer, older):
+        raise ConfigError(
+            f"--private would eject the peers before {MADE_PRIVATE.since}, and the run needs their votes",
+            remedy="upgrade the electors that `geo-diloco status` lists, and repeat the command",
+        )
+    return replace(policy, is_made_private=True, kept=tuple(each for each in policy.kept if each.peer not in older))
+
+
+async def _rotate(owner: OwnerFolder, *, keep_connected: bool, private: bool) -> dict[str, Any]:
+    is_closing = private and owner.is_run_open
     async with publishing(owner) as publisher:
         policy = _rotated_policy(publisher, keep_connected=keep_connected)
+        if is_closing:
+            policy = _made_private(publisher, policy)
         dropped = publisher.rights().keys() - {each.peer for each in policy.kept} - {owner.manifest.founder}
         state = await publisher.publish(policy)
     invite, learner_invite = owner.save()
     notes = ["check the kept peers, and `geo-diloco revoke` any that you do not know"] if policy.kept else []
     if owner.is_run_open:
-        notes.append("this run is open: anyone who knows its address can still train")
+        notes.append("this run is open: anyone who knows its address can still train; --private ends that")
+    if is_closing:
+        notes.append(f"this run is now private for good, and needs geo-diloco {MADE_PRIVATE.since} or newer")
     return publisher.outcome(state, notes) | {
         "invite": invite,
         "learner_invite": learner_invite,
