@@ -447,7 +447,7 @@ def optimizer_step(
     if scaler is not None:
         scaler.unscale_(optimizer)
     if gradient_clip > 0 or on_norm is not None:
-        norm = _gradient_norm(model)
+        norm = optimizer.gradient_norm() if isinstance(optimizer, HostOptimizer) else _gradient_norm(model)
         if gradient_clip > 0:
             torch.nn.utils.clip_grads_with_norm_(model.parameters(), gradient_clip, norm)
         if on_norm is not None:

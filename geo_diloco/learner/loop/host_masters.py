@@ -25,6 +25,7 @@ from geo_diloco.learner.state.muon import MuonWithAdamW, hidden_matrices
 from geo_diloco.learner.training_state import LoadFragment, TrainingState
 from geo_diloco.numerics.fragments import Layout
 
+NORM_ELEMENTS = 1 << 17
 CHUNK_ELEMENTS = 1 << 23
 CHUNKS_MAX = 8
 """How many parts of gradients may be on their way to main memory. Then the backward pass waits."""
@@ -115,6 +116,12 @@ class HostOptimizer(Optimizer):
         """Wait for the last gradients, and return a module whose parameters are the masters."""
         self.gradients.wait()
         return nn.ParameterList(self.masters.values())
+
+    def gradient_norm(self) -> Tensor:
+        """Sum in parts, because a CPU's norm of a whole embedding is too small by over half a percent."""
+        gradients = [each.grad.view(-1) for each in self.with_gradients().parameters() if each.grad is not None]
+        parts = [part for each in gradients for part in torch.split(each, NORM_ELEMENTS)]
+        return torch.nn.utils.get_total_norm(parts)
 
     def zero_grad(self, set_to_none: bool = True) -> None:
         self.gradients.wait()

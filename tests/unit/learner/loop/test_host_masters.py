@@ -149,6 +149,16 @@ def test_a_model_that_overflows_float16_goes_on_in_float32(device):
     torch.testing.assert_close(run(on_host=True), run(on_host=False), rtol=0, atol=0)
 
 
+def test_the_norm_of_a_large_gradient_is_as_exact_as_on_an_accelerator(monkeypatch):
+    monkeypatch.undo()
+    model = torch.nn.Linear(4096, 4096, bias=False)
+    masters = host_masters.leave_masters_on_host(model, torch.device("cpu"), torch.float32)
+    optimizer = host_masters.HostOptimizer(torch.optim.AdamW(model.parameters()), masters)
+    gradient = torch.randn(4096, 4096, generator=torch.Generator().manual_seed(0))
+    model.weight.backward(gradient)
+    assert float(optimizer.gradient_norm()) == pytest.approx(float(gradient.double().norm()), rel=1e-5)
+
+
 @on_device
 def test_a_pause_in_the_middle_of_a_step_frees_the_card_and_changes_nothing():
     options = {"device": ACCELERATOR, "dtype": torch.bfloat16}
