@@ -29,8 +29,11 @@ from geo_diloco.system.local_socket import socket_name
 ENVIRONMENT_PREFIX = "GEO_DILOCO_"
 CONFIG_FILE_VARIABLE = "GEO_DILOCO_CONFIG"
 """The environment variable that names a TOML file of settings, as `--config` does."""
+PERSON_KEY_VARIABLE = "GEO_DILOCO_PERSON_KEY"
+"""The environment variable that takes the place of the file `person.key`."""
 _NOT_SETTINGS = (
     CONFIG_FILE_VARIABLE,
+    PERSON_KEY_VARIABLE,
     "GEO_DILOCO_SIDECAR",  # a learner of an earlier release sets it for its standby
     "GEO_DILOCO_INVITE",
     "GEO_DILOCO_HIDE_INVITE",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import csv
 import re
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -13,6 +14,8 @@ from geo_diloco.models.families import auto_class
 
 BUFFERS_FILE = "buffers.safetensors"
 GENERATION_FILE = "generation_config.json"
+CONTRIBUTORS_FILE = "contributors.csv"
+CONTRIBUTORS_LISTED = 20
 
 
 def model_card(manifest: RunManifest, folder: Path, model: Any, facts: Mapping[str, Any]) -> str:
@@ -77,6 +80,28 @@ def add_report(
         lines += [f"| {' | '.join(map(_cell, each))} |" for each in examples]
     with (folder / "README.md").open("a", encoding="utf-8") as card:
         card.write("\n".join(lines) + "\n")
+
+
+def add_contributors(folder: Path, people: Sequence[tuple[str, str, int, int]], *, unit: str) -> None:
+    """Append the leading people to the card, and write all to a file. Each is an id, a name, tokens and machines."""
+    count = "1 person" if len(people) == 1 else f"{len(people):,} people"
+    total = sum(tokens for _, _, tokens, _ in people)
+    leaders = people[:CONTRIBUTORS_LISTED]
+    lines = ["", "## Contributors", "", f"The run merged {total:,} {unit} from {count}."]
+    lines[-1] += f" [{CONTRIBUTORS_FILE}]({CONTRIBUTORS_FILE}) lists everybody."
+    lines += ["", f"| Name | Id | {unit.capitalize()} |", "|---|---|--:|"]
+    lines += [f"| {_cell(name)} | `{person}` | {tokens:,} |" for person, name, tokens, _ in leaders]
+    with (folder / "README.md").open("a", encoding="utf-8") as card:
+        card.write("\n".join(lines) + "\n")
+    with (folder / CONTRIBUTORS_FILE).open("w", encoding="utf-8", newline="") as file:
+        table = csv.writer(file, lineterminator="\n")
+        table.writerow(("id", "name", unit, "machines"))
+        table.writerows((person, _no_formula(name), tokens, machines) for person, name, tokens, machines in people)
+
+
+def _no_formula(name: str) -> str:
+    """A spreadsheet would run a cell that begins with one of these signs, also after a semicolon in some locales."""
+    return re.sub(r'(^|;)(?=[\s"]*[=+@-])', r"\1'", name)
 
 
 def _cell(text: str) -> str:

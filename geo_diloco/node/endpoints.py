@@ -32,6 +32,7 @@ from geo_diloco.node.search import try_peer
 from geo_diloco.node.services.activity import ActivityMeter
 from geo_diloco.node.services.admission import AdmissionKeeper
 from geo_diloco.node.services.compaction import Compactor
+from geo_diloco.node.services.credit import CreditService
 from geo_diloco.node.services.history import RunHistory, learning_rate
 from geo_diloco.node.services.locator import PeerLocator, directory_status
 from geo_diloco.node.services.progress import ProgressLogger
@@ -53,6 +54,7 @@ from geo_diloco.runtime.server.app import HttpServer
 from geo_diloco.runtime.server.responses import Refusal
 from geo_diloco.runtime.transfer.context import TransferContext
 from geo_diloco.runtime.transfer.sources import SourcePool
+from geo_diloco.runtime.wire.credit import OwnCredit, PeopleExchange, PersonClaim
 from geo_diloco.runtime.wire.places import PlaceAnswer
 from geo_diloco.runtime.wire.releases import MADE_PRIVATE, RunFeature, newest_feature
 from geo_diloco.runtime.wire.samples import Sample, SamplesInfo
@@ -158,6 +160,7 @@ class Endpoints:
         earlier = last_status(ctx.run_dir)
         self.history = RunHistory(earlier, ctx.log, lambda: self._node.links.names.current(), self._syncers_status)
         self.evaluation = EvaluationResults(AnswerKeeper(ctx, earlier.answers))
+        self.credit = CreditService(ctx, lambda: self._node.core.ledger)
         self._epoch_tokens = read_summary(ctx.run_dir.assets).epoch_tokens
         self._heldout_at: dict[int, float] = {}
         self._server = HttpServer(
@@ -268,8 +271,8 @@ class Endpoints:
             else:
                 return
 
-    async def base(self, next_seq: int, state_seq: int | None) -> Signed | None:
-        return await self._node.compactor.base_for(next_seq, state_seq) if self.has_begun else None
+    async def base(self, next_seq: int, state_seq: int | None) -> tuple[Signed, ...]:
+        return await self._node.compactor.base_for(next_seq, state_seq) if self.has_begun else ()
 
     def proof(self, first: int, limit: int) -> list[Signed]:
         return self._node.compactor.proof.entries(first, limit) if self.has_begun else []
@@ -300,7 +303,7 @@ class Endpoints:
             waiting = tuple(replace(each, reason=all_of(why, each.reason), due_ms=None) for each in status.waiting)
             status = replace(status, waiting=waiting)
         lease_until = node.core.election.lease_until(now)
-        return build_status(
+        run_status = build_status(
             status,
             self.counters,
             run=ctx.run,
@@ -342,7 +345,8 @@ class Endpoints:
             **node.rollback.status(),
             **directory_status(node.directory, ctx.invite),
             **self._transfers.bandwidth.status(),
-        ).to_json()
+        )
+        return self.credit.book().in_status(run_status).to_json()
 
     def _shown_samples(self) -> SamplesInfo | None:
         """Whoever can read the status can download a served corpus too, but must see no row of another."""
@@ -389,6 +393,24 @@ class Endpoints:
         if order.wish == "rollback":
             return self._node.rollback.order(order.signed)
         return AdminHandler(self._node).handle(order)
+
+    # ---- credit
+
+    def claimed(self, claim: PersonClaim, machine: PeerId | None) -> OwnCredit:
+        if machine is None:
+            raise Refusal(403, "unsigned", "the machine must sign the request in which a person claims it")
+        return self._begun_credit().claimed(claim, machine)
+
+    def people(self) -> bytes:
+        return self._begun_credit().people()
+
+    def exchange_people(self, request: PeopleExchange) -> PeopleExchange:
+        return self._begun_credit().exchange(request)
+
+    def _begun_credit(self) -> CreditService:
+        if not self.has_begun:
+            raise Refusal(503, "not-now", "this peer is still starting")
+        return self.credit
 
     # ---- blobs
 

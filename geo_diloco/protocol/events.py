@@ -150,6 +150,11 @@ class ChainBase:
     totals: tuple[Totals, ...]
     contributors: tuple[Contributor, ...] = field(default=(), metadata=OPTIONAL, repr=False)
     standings: tuple[Standing, ...] = field(default=(), metadata=OPTIONAL, repr=False)
+    former: str = field(default="", metadata=OPTIONAL, repr=False)
+    """The lines of `FormerContributors`, and those of `contributors` before rounding.
+
+    They have no size limit, so they are signed apart, and left off the tape.
+    """
 
 
 @dataclass(frozen=True, slots=True)

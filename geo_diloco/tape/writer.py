@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -12,7 +13,7 @@ from geo_diloco.common.rotation import RotatingFile
 from geo_diloco.errors import TapeError
 from geo_diloco.manifest import MonoMs
 from geo_diloco.protocol.effects import Effect
-from geo_diloco.protocol.events import Event
+from geo_diloco.protocol.events import BaseLoaded, Event
 from geo_diloco.protocol.peer import PeerMachine
 from geo_diloco.tape.record import Boot, inputs_hash
 from geo_diloco.tape.serialization import effects_hash, plain, to_json
@@ -58,6 +59,8 @@ class TapeWriter:
             before = {"events": self._num_events, "inputs": self._inputs.hexdigest()}
             self._begin({"kind": "segment", **before, **plain(self._boot)})
         self._num_events += 1
+        if isinstance(event, BaseLoaded):
+            event = BaseLoaded(replace(event.base, former=""))
         self._write({"kind": "event", "t": at, **to_json(event)})
 
     def effects(self, effects: Sequence[Effect]) -> None:

@@ -176,7 +176,7 @@ COMMANDS: dict[str, list[str]] = {
     "revoke": ["--contact", "--force", "--json"],
     "pardon": ["--contact", "--json"],
     "rotate-token": ["--contact", "--json", "--keep-connected", "--private"],
-    "access": ["--contact", "--json", "--publish", "--roles", "--tls"],
+    "access": ["--contact", "--hide-name", "--json", "--publish", "--roles", "--show-name", "--tls"],
     "export": ["--adapter-scale", "--contact", "--dtype", "--gguf", "--merge", "--show-rows", "--snapshot", "--to"],
     "snapshots": ["--delete", "--json", "--keep", "--key"],
     "rollback": ["--cancel", "--key", "--snapshot", "--yes"],

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks.support.histories import extend_history, found_run
 from geo_diloco.config import PeerConfig
 from geo_diloco.node import Founder, export, replay
 from geo_diloco.node.roles import base
@@ -22,7 +23,6 @@ from geo_diloco.runtime.storage.chain import read_entries
 from geo_diloco.runtime.storage.snapshots import snapshots_in
 from geo_diloco.tools.admin.owner import _first_kept, check_head
 from tests.support.forks import PYTHON
-from tests.support.histories import extend_history, found_run
 from tests.support.peers import Peers, signal_group
 from tests.support.stored_runs import copy_run
 from tests.support.threaded_peers import tiny_manifest

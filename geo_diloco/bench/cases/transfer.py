@@ -34,6 +34,7 @@ from geo_diloco.runtime.transfer.context import CONTROLS, BandwidthLimits, Trans
 from geo_diloco.runtime.transfer.fetch import Source, fetch_blob
 from geo_diloco.runtime.transfer.throttle import Shaper
 from geo_diloco.runtime.transfer.upload import upload_blob
+from geo_diloco.runtime.wire.credit import OwnCredit, PeopleExchange, PeopleList, PersonClaim
 from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.samples import Sample
 from geo_diloco.runtime.wire.signed import Order, Signed, open_snapshot
@@ -86,8 +87,8 @@ class BlobPeer:
     def proof(self, first: int, limit: int) -> list[Signed]:
         return []
 
-    async def base(self, next_seq: int, state_seq: int | None) -> Signed | None:
-        return None
+    async def base(self, next_seq: int, state_seq: int | None) -> tuple[Signed, ...]:
+        return ()
 
     async def snapshot(self, fragments: tuple[int, ...] | None) -> Signed | None:
         return None
@@ -100,6 +101,15 @@ class BlobPeer:
 
     def sampled(self, answers: Sample, author: PeerId | None) -> None:
         """The benchmark asks for none."""
+
+    def claimed(self, claim: PersonClaim, machine: PeerId | None) -> OwnCredit:
+        raise RemoteProtocolError("this peer only measures")
+
+    def people(self) -> bytes:
+        return PeopleList(people=[]).to_bytes()
+
+    def exchange_people(self, request: PeopleExchange) -> PeopleExchange:
+        return PeopleExchange()
 
     def contacts(self) -> Contacts:
         return Contacts()

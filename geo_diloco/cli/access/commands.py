@@ -13,6 +13,7 @@ from geo_diloco.cli import options
 from geo_diloco.cli.access import text
 from geo_diloco.cli.options import answer, say
 from geo_diloco.cli.runs import OWNER, locate
+from geo_diloco.errors import ConfigError
 
 OwnerDir = Annotated[
     Path, typer.Argument(help="The run's name, or the founder's folder. The founder need not be running.")
@@ -103,12 +104,24 @@ def access(
     tls: Annotated[bool, typer.Option("--tls", help="Require TLS in an older run. This is permanent.")] = False,
     roles: Annotated[bool, typer.Option("--roles", help="Enforce roles in an older run. This is permanent.")] = False,
     publish: Annotated[bool, typer.Option("--publish", help="Send the saved policy to the run again.")] = False,
+    hide_name: Annotated[
+        str, typer.Option(metavar="PERSON", help="Take a name out of the status and the export. Give it, or its id.")
+    ] = "",
+    show_name: Annotated[str, typer.Option(metavar="PERSON", help="Undo --hide-name.")] = "",
     contacts: options.Contacts = None,
     as_json: AsJson = False,
 ) -> None:
-    """List invites and revocations, or switch an older run to TLS and roles (owner only)."""
-    from geo_diloco.tools.admin.access import invites
+    """List invites and revocations, hide a name, or switch an older run to TLS and roles (owner only)."""
+    from geo_diloco.tools.admin.access import invites, names
 
+    if hide_name or show_name:
+        if tls or roles or publish or (hide_name and show_name):
+            raise ConfigError("--hide-name and --show-name go with no other change", remedy="give one at a time")
+        who = hide_name or show_name
+        result = names.set_hidden(_folder(run_dir), who, is_hidden=bool(hide_name), contacts=contacts or ())
+        state = "hidden; the tokens still count" if hide_name else "shown again"
+        _report(result, [f"the name of {result['person']} is {state}"], as_json)
+        return
     result = invites.access(_folder(run_dir), tls=tls, roles=roles, publish=publish, contacts=contacts or ())
     _report(result, text.policy_lines(result), as_json)
 

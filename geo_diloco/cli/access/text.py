@@ -48,6 +48,8 @@ def policy_lines(result: Mapping[str, Any]) -> list[str]:
         + (f" (machines: at most {each['machines']})" if each["machines"] else "")
         for each in result["invites"]
     ]
+    if result["hidden_names"]:
+        lines.append(f"hidden names: {', '.join(result['hidden_names'])}")
     return [*lines, f"revoked peers: {_ids(result, result['revoked_peers'])}", *_kept_lines(result)]
 
 

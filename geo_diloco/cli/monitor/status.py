@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -12,7 +13,10 @@ import typer
 from geo_diloco.cli import options
 from geo_diloco.cli.options import answer
 from geo_diloco.cli.runs import RunArgument, locate
-from geo_diloco.errors import DirectoryError
+from geo_diloco.errors import DirectoryError, SlowError
+
+PEER_S = 2.0
+"""How long a peer on this machine may take to answer. It may be suspended."""
 
 
 def status(
@@ -38,7 +42,24 @@ def status(
         return
     with wait_notices(f"the syncer: asking known peers and the directory for up to {LIMIT_S:.0f} s"):
         found = _folder_status(place, known) if isinstance(place, Path) else fetch_status(place, known)
-    answer(json.dumps(found) if as_json else status_text(found, verbose=verbose))
+    if as_json:
+        answer(json.dumps(found))
+        return
+    answer("\n".join([status_text(found, verbose=verbose), *_own_lines(str(found["run"]), place)]))
+
+
+def _own_lines(run: str, place: object) -> list[str]:
+    """Say where each learner of the run that is running here stands. If `place` is a learner's folder, only that."""
+    from geo_diloco.common.observability import printable
+    from geo_diloco.node.control.channel import send_request, sockets_of
+
+    peers = []
+    for path in sockets_of(run) if run.isalnum() else ():
+        with suppress(OSError, SlowError):
+            peers.append(send_request(path, "state", timeout_s=PEER_S))
+    learners = [each for each in peers if each is not None and each.role == "learner"]
+    asked = [each for each in learners if isinstance(place, Path) and Path(each.run_dir) == place.resolve()]
+    return [printable(f"you ({each.state}): {each.contribution_text()}") for each in asked or learners]
 
 
 def _folder_status(root: Path, contacts: Sequence[str]) -> dict[str, Any]:

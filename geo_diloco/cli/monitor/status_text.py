@@ -19,6 +19,7 @@ from geo_diloco.runtime.wire.status import ElectionInfo, RunStatus, SeatInfo, Wa
 from geo_diloco.runtime.wire.urls import is_relayed
 
 STANDINGS_LISTED = 20
+LEADERS_LISTED = 10
 RECENT_SHARE = 0.9
 """A held-out loss counts as current if it was measured after this share of the merged tokens."""
 _REQUIRED = ("run", "name", "term", "seq", "finished", "progress", "commits", "tokens_total", "heldout", "learners")
@@ -74,9 +75,9 @@ def _plain_lines(status: RunStatus) -> list[str]:
             for each in status.learners
             if each.heldout
         ]
-        return [*lines, *sites, _export_text(status)]
+        return [*lines, *sites, *_credit_lines(status), _export_text(status)]
     lines += [*_plan_lines(status), *_relay_lines(status), *_learner_lines(status, verbose=False)]
-    lines += [*_named(status, _slow_standby_lines(status)), *_standing_lines(status)]
+    lines += [*_named(status, _slow_standby_lines(status)), *_standing_lines(status), *_credit_lines(status)]
     return lines + _named(status, _refused_lines(status), keeps_ids=True)
 
 
@@ -170,12 +171,12 @@ def _lines(status: RunStatus) -> list[str]:
     if status.rollback:
         lines.append(f"the owner rolled the model back at entry {status.rollback}")
     if status.from_folder:
-        return [*lines, _export_text(status)]
+        return [*lines, *_credit_lines(status), _export_text(status)]
     lines += [*_plan_lines(status), *_relay_lines(status), _bytes_text(status)]
     if status.disk_bytes:
         whose = "the syncer" if status.role == "syncer" else status.peer[:8]
         lines += _named(status, [f"{status.disk_bytes / 1e6:.1f} MB on {whose}'s disk"])
-    lines += [*_learner_lines(status), *_standing_lines(status)]
+    lines += [*_learner_lines(status), *_standing_lines(status), *_credit_lines(status)]
     rest = [*_access_lines(status), *_round_lines(status), *_refused_lines(status), *_bulk_lines(status)]
     return [*lines, *_named(status, rest, keeps_ids=True)]
 
@@ -351,6 +352,20 @@ def _learner_lines(status: RunStatus, *, verbose: bool = True) -> list[str]:
         lines.append(f"  {status.peer_names.id_of(learner.peer)}  {plain_text(learner.host)}  {state}")
         lines += [f"    {plain_text(learner.lag)}"] if learner.lag else []
         lines += [f"    {plain_text(learner.uplink)}"] if learner.uplink and (verbose or learner.lag) else []
+    return lines
+
+
+def _credit_lines(status: RunStatus) -> list[str]:
+    """Return the leaderboard, unless it has only one person, without a name."""
+    credit = status.credit
+    if credit.people < 2 and not any(each.name for each in credit.leaders):
+        return []
+    lines = ["credit, to 1 person:" if credit.people == 1 else f"credit, to {credit.people:,} people:"]
+    for person in credit.leaders[:LEADERS_LISTED]:
+        rank = 1 + sum(each.tokens > person.tokens for each in credit.leaders)
+        machines = f" from {person.machines:,} machines" if person.machines > 1 else ""
+        work = f"{person.tokens:,} {status.unit}{machines}"
+        lines.append(f"  {rank:>2}. {plain_text(person.id)}  {work}  {plain_text(person.name)}".rstrip())
     return lines
 
 

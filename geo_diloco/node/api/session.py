@@ -16,6 +16,7 @@ from geo_diloco.node.api.sidecar import Sidecar
 from geo_diloco.node.api.signals import StopSignals
 from geo_diloco.node.api.thread import NodeThread
 from geo_diloco.node.control.supervisor import PeerSupervisor
+from geo_diloco.node.folder.person import person_in
 from geo_diloco.node.folder.rundir import STANDBY_FOLDER, RunDir, disk_failure, disk_failures
 from geo_diloco.node.handlers.learner import LearnerHandler
 from geo_diloco.node.resources.disk import keeps_history
@@ -57,6 +58,8 @@ class PeerSession:
 
     def join(self, invite: Invite, config: PeerConfig, accept: Callable[[RunManifest], None] = lambda _: None) -> None:
         """Block until a peer of the run has supplied its manifest and, unless `accept` raises, its files."""
+        with suppress(OSError):
+            person_in(invite.run)  # refuses a malformed key before any wait or download
         if uses_dht(config):
             with self.signals.raising():
                 load_library()
@@ -65,6 +68,7 @@ class PeerSession:
             join = self.thread.wait(entering, check=self.check)
             self.launcher = self.thread.call(lambda: OutboundLauncher(join, config, self.supervisor.control))
             record_learner(self.run_dir)
+        self.supervisor.credit = self.launcher.credit.figures
         self.supervisor.unit = "samples" if join.manifest.script else "tokens"
 
     @property

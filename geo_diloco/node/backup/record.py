@@ -65,6 +65,10 @@ class BackupRecord(BaseModel):
     """The snapshot's entry, followed by `finished` if the run has ended."""
     credential: str = ""
     """The writer's credential, which shows whether its invite is still valid. Version 0.1.0 wrote none."""
+    former: tuple[Signed, ...] = ()
+    """The pages of the base's former contributors."""
+    people: str = ""
+    """The file that says whose each machine is."""
 
 
 @dataclass(frozen=True)
@@ -103,7 +107,7 @@ def open_record(data: bytes, run: RunId) -> VerifiedBackup:
     if run_id_from_bytes(record.manifest.encode()) != run:
         raise BlobError("it belongs to another run")
     manifest = manifest_from_bytes(record.manifest.encode())
-    snapshot, base = open_snapshot(record.snapshot), open_base(record.base, run)
+    snapshot, base = open_snapshot(record.snapshot), open_base(record.base, run, record.former)
     at = base.position
     # A syncer writes its last backup after handing over, so every signer of the proof counts as the current syncer.
     if at.opened is None or all(each.signer != signer for each in record.proof):

@@ -24,7 +24,7 @@ RECORD = "record"
 _RUN_PREFIX = "geo-diloco-run-"
 _BACKUP = re.compile(r"backup-\d{6}-\d{12}-\d{20}")
 
-DocumentKind = Literal["policy", "invites", "contacts", "description"]
+DocumentKind = Literal["policy", "invites", "contacts", "description", "hidden"]
 """Small files that are written as soon as they change, without waiting for the next backup."""
 
 

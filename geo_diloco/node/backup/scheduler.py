@@ -23,6 +23,7 @@ from geo_diloco.node.backup.record import BackupRecord, seal_document
 from geo_diloco.node.backup.repository import BackupRepository, DocumentKind
 from geo_diloco.node.context import NodeContext
 from geo_diloco.node.folder.credentials import INVITES_FILE
+from geo_diloco.node.folder.credit import CreditBook
 from geo_diloco.node.services.compaction import Compactor, export_base
 from geo_diloco.node.services.locator import PeerLocator
 from geo_diloco.node.services.snapshots import PinnedSnapshot, SnapshotKeeper
@@ -32,6 +33,8 @@ from geo_diloco.protocol.peer import PeerMachine
 from geo_diloco.runtime.discovery.contacts import Contacts
 from geo_diloco.runtime.storage.assets import ref_of
 from geo_diloco.runtime.storage.disk import atomic_write
+from geo_diloco.runtime.storage.people import owners_text
+from geo_diloco.runtime.wire.credit import MachineOwner
 from geo_diloco.runtime.wire.signed import Signed
 from geo_diloco.runtime.wire.status import BackupInfo
 
@@ -65,8 +68,15 @@ class BackupScheduler:
     """Schedules backups on the event loop and uploads them on other threads. A failed backup raises nothing."""
 
     def __init__(
-        self, ctx: NodeContext, core: PeerMachine, keeper: SnapshotKeeper, compactor: Compactor, locator: PeerLocator
+        self,
+        ctx: NodeContext,
+        core: PeerMachine,
+        keeper: SnapshotKeeper,
+        compactor: Compactor,
+        locator: PeerLocator,
+        credit: Callable[[], CreditBook],
     ) -> None:
+        self._credit = credit
         self._ctx = ctx
         self._core = core
         self._keeper = keeper
@@ -172,6 +182,8 @@ class BackupScheduler:
         current: dict[DocumentKind, tuple[int, bytes]] = {}
         if ctx.policy.signed:
             current["policy"] = ctx.policy.current.serial, ctx.policy.signed.encode()
+        if (hidden := self._credit().hidden).signed:
+            current["hidden"] = hidden.serial, hidden.signed.encode()
         with suppress(FileNotFoundError):
             invites = (ctx.run_dir.root / INVITES_FILE).read_bytes()
             current["invites"] = len(invites), invites  # the list only grows
@@ -200,7 +212,8 @@ class BackupScheduler:
             pinned.close()
             raise
         self._wanted = self._core.ledger.head_digest if len(entries) > 1 else pinned.ledger.head_digest
-        self._upload = _in_thread(partial(self._write, pinned, proof, entries, self._wanted))
+        owners = list(self._credit().owners.by_machine.values())
+        self._upload = _in_thread(partial(self._write, pinned, proof, entries, self._wanted, owners))
         return self._upload
 
     def _entry(self, seq: int) -> Signed:
@@ -209,7 +222,14 @@ class BackupScheduler:
             raise BlobError(f"entry {seq} can't be read")
         return signed
 
-    def _write(self, pinned: PinnedSnapshot, proof: tuple[Signed, ...], entries: tuple[Signed, ...], head: str) -> None:
+    def _write(
+        self,
+        pinned: PinnedSnapshot,
+        proof: tuple[Signed, ...],
+        entries: tuple[Signed, ...],
+        head: str,
+        owners: list[MachineOwner],
+    ) -> None:
         ctx, commits = self._ctx, pinned.ledger.num_commits
 
         def on_part(size: int) -> None:
@@ -224,13 +244,16 @@ class BackupScheduler:
         with closing(pinned):
             self._repository.claim(ctx.run)
             self._write_assets(on_part)
+            base = export_base(pinned.ledger, ctx.manifest.sync.staleness_max, ctx.identity)
             record = BackupRecord(
                 created_at=int(time.time()),
                 manifest=ctx.manifest.canonical_bytes().decode(),
                 layout=ctx.layout.to_json(),
                 policy=ctx.policy.signed,
                 snapshot=pinned.stored.signed,
-                base=export_base(pinned.ledger, ctx.manifest.sync.staleness_max, ctx.identity)[1],
+                base=base.signed,
+                former=base.former,
+                people=owners_text(owners),
                 proof=proof,
                 entries=entries,
                 credential=credential.to_string() if (credential := ctx.access.own.credential) else "",

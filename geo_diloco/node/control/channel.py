@@ -19,6 +19,7 @@ from dataclasses import asdict, dataclass, fields
 from pathlib import Path
 
 from geo_diloco import system
+from geo_diloco.common.observability import size_text
 from geo_diloco.config.peer import state_root
 from geo_diloco.errors import SlowError
 from geo_diloco.system.local_socket import LocalListener, connect
@@ -46,12 +47,33 @@ class PeerState:
     tokens_merged: int = 0
     share: float = 0.0
     unit: str = "tokens"
+    person: str = ""
+    """The id under which the work is credited. Empty until a syncer has said so, which none before 0.15.0 does."""
+    name: str = ""
+    person_tokens: int = 0
+    """Merged from all of that person's machines."""
+    person_share: float = 0.0
+    machines: int = 0
+    rank: int = 0
+    people: int = 0
+    tokens_waiting: int = 0
+    """Once the learner has left: the work that it has submitted, and that was not merged by then."""
+    bytes_up: int = 0
+    bytes_down: int = 0
 
     def contribution_text(self) -> str:
-        return (
-            f"{self.tokens_merged:,} {self.unit} merged ({self.share:.1%} of all that was merged), "
-            f"{self.tokens_trained:,} trained, at step {self.steps:,}"
-        )
+        tokens = self.person_tokens if self.person else self.tokens_merged
+        share = self.person_share if self.person else self.share
+        text = f"{tokens:,} {self.unit} merged ({share:.1%} of all that was merged)"
+        if self.machines > 1:
+            text += f" from {self.machines:,} machines"
+        if self.rank:
+            who = f"{self.name} ({self.person})" if self.name else self.person
+            text += f", rank {self.rank:,} of {self.people:,} as {who}"
+        if self.tokens_waiting:
+            text += f", and {self.tokens_waiting:,} more may still be merged"
+        traffic = f"{size_text(self.bytes_up)} up and {size_text(self.bytes_down)} down since its start"
+        return f"{text}; this machine: {self.tokens_trained:,} trained, at step {self.steps:,}, {traffic}"
 
 
 def sockets_of(run: str = "") -> list[Path]:
@@ -59,10 +81,10 @@ def sockets_of(run: str = "") -> list[Path]:
     return sorted((state_root() / "peers").glob(f"*-{run[:8] or '*'}-*-*"))
 
 
-def send_request(path: Path, request: str) -> PeerState | None:
+def send_request(path: Path, request: str, *, timeout_s: float | None = None) -> PeerState | None:
     """Return the peer's state after the request, or None if nothing listens. Raises SlowError or PermissionError."""
     try:
-        with connect(path, request.encode(), REPLY_S) as connection, connection.makefile("rb") as reader:
+        with connect(path, request.encode(), timeout_s or REPLY_S) as connection, connection.makefile("rb") as reader:
             line = reader.readline(REPLY_BYTES_MAX)
     except (FileNotFoundError, ConnectionError):
         return None

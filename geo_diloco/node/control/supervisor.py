@@ -7,7 +7,7 @@ import threading
 import time
 from collections.abc import Callable
 from dataclasses import asdict
-from typing import ClassVar
+from typing import Any, ClassVar
 
 import psutil
 
@@ -37,6 +37,8 @@ class PeerSupervisor:
         self.role = role
         self.unit = "tokens"
         self.control = TrainingControl()
+        self.credit: Callable[[], dict[str, Any]] = dict
+        """Returns the fields of `PeerState` about the person and the traffic."""
         self.failure: ResourceError | None = None
         """The exceeded limit that made the peer leave."""
         self._on_leave = on_leave
@@ -95,8 +97,9 @@ class PeerSupervisor:
             self._log.note("leave", text)
 
     def report_contribution(self, topic: str = "contributed") -> None:
-        if self.control.work.steps:
-            self._log.note(topic, self.state().contribution_text())
+        state = self.state()
+        if state.steps or state.person_tokens:
+            self._log.note(topic, state.contribution_text())
 
     def close(self) -> None:
         """Call after the folder is released, because `geo-diloco leave` returns when the socket closes."""
@@ -131,6 +134,7 @@ class PeerSupervisor:
             state=control.state,
             pause_reasons=control.pause_reasons,
             **asdict(control.work),
+            **self.credit(),
         )
 
     def _monitor(self, limits: UsageLimits) -> None:

@@ -13,6 +13,7 @@ from geo_diloco.common.wording import text_of
 from geo_diloco.errors import RunDirError
 from geo_diloco.manifest import Digest, RunId, ScriptSpec, Seq, run_id_from_bytes
 from geo_diloco.node.folder.corpus_summary import read_summary
+from geo_diloco.node.folder.credit import folder_credit
 from geo_diloco.node.folder.evaluators import newest_evaluators
 from geo_diloco.node.folder.founding import default_roots
 from geo_diloco.node.folder.registry import known_folders
@@ -32,7 +33,6 @@ from geo_diloco.runtime.wire.status import (
     RunStatus,
     SetbacksInfo,
     TimedRoundInfo,
-    credit_info,
     epoch_of,
     rule_infos,
     schedule_info,
@@ -143,7 +143,6 @@ def _folder_status(run: RunId, folder: RunDir) -> RunStatus | None:
             [each for each in ledger.contributors.values() if each.peer not in sites],
             {each.peer: each.host for each in last.learners},
         ),
-        credit=credit_info(ledger.contributors.values()),
         schedule=schedule_info(rules_at(manifest.rules(), whole.amended, whole.plan)) if whole else last.schedule,
         rules=rule_infos(rules_at(manifest.rules(), whole.amended, whole.plan), whole.amended) if whole else last.rules,
         **{name: getattr(last, name) for name in _MEASURED},
@@ -163,6 +162,7 @@ def _folder_status(run: RunId, folder: RunDir) -> RunStatus | None:
         end_is_durable=last.finished,
         holds_model=folder.key.exists() or folder.state.is_dir(),
     )
+    status = folder_credit(folder, manifest, ledger).in_status(status)
     return with_reported(status, manifest.script, last.reported_values)
 
 
@@ -185,6 +185,15 @@ def whole_ledger(run: RunId, folder: RunDir, chain: Sequence[tuple[Digest, Entry
         if entry.header.seq > ledger.seq:
             ledger.apply(entry, digest)
     return ledger
+
+
+def folder_ledger(run: RunId, folder: RunDir) -> Ledger:
+    """Return a founder's or standby's ledger, or an empty one if it has no chain. Raises RunDirError."""
+    chain = winning_chain(read_log(folder.chain)) if folder.chain.exists() else []
+    if not chain:
+        stored = read_base(folder.chain, run)
+        return Ledger() if stored is None else ledger_from(stored.base, gain_max=0.0, only=None)
+    return whole_ledger(run, folder, chain) or Ledger()
 
 
 def partial_ledger(entries: Sequence[Entry]) -> Ledger:

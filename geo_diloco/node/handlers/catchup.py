@@ -18,7 +18,7 @@ from geo_diloco.runtime.storage.chain import StoredBase
 from geo_diloco.runtime.transfer.context import TransferContext
 from geo_diloco.runtime.transfer.sources import SourcePool
 from geo_diloco.runtime.wire.proof import PROOF_ENTRIES_MAX, check_base
-from geo_diloco.runtime.wire.signed import Signed, open_base, seal_base
+from geo_diloco.runtime.wire.signed import Signed, open_base
 from geo_diloco.runtime.wire.urls import address_from_url
 
 STALLED_S = 10.0
@@ -138,15 +138,16 @@ class CatchUpHandler:
 
     async def _fetch(self, url: str, state_seq: int | None) -> StoredBase | None:
         session, counters = self._transfers.session, self._transfers.counters
-        signed = await fetch_base(session, url, self._driver.core.ledger.seq + 1, state_seq, counters=counters)
-        if signed is None:
+        next_seq = self._driver.core.ledger.seq + 1
+        lines = await fetch_base(session, url, next_seq, state_seq, with_former=self._ctx.may_serve, counters=counters)
+        if not lines:
             return None
         proof = await fetch_proof(session, url, entries_max=PROOF_ENTRIES_MAX, counters=counters)
-        return await asyncio.to_thread(self._verify, signed, proof)
+        return await asyncio.to_thread(self._verify, lines[0], proof, lines[1:])
 
-    def _verify(self, signed: Signed, proof: Sequence[Signed]) -> StoredBase:
+    def _verify(self, signed: Signed, proof: Sequence[Signed], former: Sequence[Signed] = ()) -> StoredBase:
         """Verify a base, and sign it with this peer's key so that it can be served to other peers."""
         ctx = self._ctx
-        base = open_base(signed, ctx.run)
+        base = open_base(signed, ctx.run, former)
         covered = check_base(signed, base, proof, run=ctx.run, founder=ctx.manifest.founder)
-        return StoredBase(base, seal_base(base, ctx.identity), covered)
+        return StoredBase.sealed(base, ctx.identity, covered)

@@ -223,7 +223,9 @@ class ListeningNode(Node):
         self.links.admits = self.admission.admits
         self.backups: BackupScheduler | None = None
         if ctx.config.backup:
-            self.backups = BackupScheduler(ctx, self.core, self.keeper, self.compactor, self.locator)
+            self.backups = BackupScheduler(
+                ctx, self.core, self.keeper, self.compactor, self.locator, endpoints.credit.book
+            )
         self._interpret(
             {
                 **self.syncer.interpreters(),
@@ -262,6 +264,9 @@ class ListeningNode(Node):
         self._spawn(self._maintain(self.compactor.proof), name="maintenance")
         self._spawn(self._endpoints.lag.run(), name="lag")
         self._spawn(self._endpoints.history.run(self.driver), name="history")
+        credit = self._endpoints.credit
+        self._spawn(credit.keep_saved(), name="credit")
+        self._spawn(credit.follow_syncer(self.transfers.session, self._syncer_connection), name="people")
         await self._wait_open()
         if ctx.loaded is None:
             await self._save_initial_state()
@@ -403,6 +408,9 @@ class ListeningNode(Node):
         """Measure any missing losses after the chain's end, then mark this node as finished."""
         if not self.core.election.is_finished:  # the run has been extended meanwhile
             return
+        async with at_most(FIND_S):
+            await self._endpoints.credit.copy_from_syncer(self.transfers.session, self._syncer_connection)
+        await self._endpoints.credit.save()
         await self._evaluation.finish(self.driver, self._endpoints.late_heldout)
         self._log_report()
         await self.kept.settle()
@@ -447,6 +455,7 @@ class ListeningNode(Node):
             concurrently += (self.keeper.save_last(),)
         await super()._close(*concurrently)
         if self._endpoints.has_begun:
+            await self._endpoints.credit.save()
             await self.ctx.worker.call(self._write_summary, self.status())
         if self.backups is not None and self._has_started:
             await self.backups.close(has_served=self._has_served)

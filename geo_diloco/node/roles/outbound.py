@@ -36,6 +36,7 @@ from geo_diloco.node.machine.hardware import describe_machine
 from geo_diloco.node.machine.memory import available_memory
 from geo_diloco.node.roles.base import LEAVE_S, UPDATES_BYTES_KEPT, Node
 from geo_diloco.node.services.backlog import BacklogGate
+from geo_diloco.node.services.credit import CreditReporter
 from geo_diloco.node.services.locator import directory_status
 from geo_diloco.node.services.waits import Waits
 from geo_diloco.node.startup.abandoned import set_aside_if_abandoned
@@ -83,6 +84,7 @@ class OutboundLauncher:
         self.node: OutboundNode | None = None
         self._config = config
         self._control = control
+        self.credit = CreditReporter(join, config, lambda: control.work.tokens_merged)
         control.host_has_room = lambda num_bytes: num_bytes <= available_memory()
 
     @property
@@ -124,7 +126,7 @@ class OutboundLauncher:
             resumed = None if accounts is None else _resumed(ctx, accounts)  # reads the tape before the node writes
             # If the checkpoint was removed, only a syncer knows which step numbers this peer has used.
             knows_step_number = saved is not None or not ctx.run_dir.tape.exists()
-            node = self.node = OutboundNode(ctx, join, self._control, device)
+            node = self.node = OutboundNode(ctx, join, self._control, device, self.credit)
         except BaseException:
             await ctx.close()  # a script may try again with another model
             raise
@@ -171,13 +173,16 @@ class OutboundLauncher:
 class OutboundNode(Node):
     """Adds the learner's handler to `Node`, if the peer trains."""
 
-    def __init__(self, ctx: NodeContext, join: JoinContext, control: TrainingControl, device: str | None) -> None:
+    def __init__(
+        self, ctx: NodeContext, join: JoinContext, control: TrainingControl, device: str | None, credit: CreditReporter
+    ) -> None:
         pace_ms = ctx.config.pace_ms if ctx.trains else 0
         hello = describe_machine(name=ctx.config.name, device=device, pace_ms=pace_ms, limits=limits_text(ctx.config))
         hello = replace(hello, is_volunteer=ctx.config.volunteer)
         super().__init__(ctx, hello, join.transfers, join.book, join.directory)
         self.join = join
         self.control = control
+        self._credit = credit
         self._last_save: int | None = None
         self.learner: LearnerHandler | None = None
         self._backlog = BacklogGate(self.driver, self.follower, control, ctx.log, self._can_catch_up)
@@ -209,6 +214,7 @@ class OutboundNode(Node):
         self._spawn(self.progress.run(), name="progress")
         if self.learner is None:
             return
+        self._spawn(self._credit.run(self._syncer_connection), name="own credit")
         self._spawn(self._waits.wait_for_places(self.join.place_seeker()), name="waiting list")
         self._spawn(self._waits.explain_first_merge(), name="first merge")
         self._spawn(self._waits.explain_missing_syncer(), name="missing syncer")
@@ -308,6 +314,8 @@ class OutboundNode(Node):
             await asyncio.gather(self._wait_saved(), self._wait_ready_to_leave("some contributions were not uploaded"))
             async with at_most(LEAVE_S):
                 await self.driver.wait_until(lambda: self.links.is_settled)
+            if self.learner is not None:
+                await self._credit.ask_last(self.core, within_s=LEAVE_S)
 
     async def _stop_tasks(self) -> None:
         await super()._stop_tasks()

@@ -16,13 +16,13 @@ from geo_diloco.node.startup.repair import spare_base_path
 from geo_diloco.protocol.chain.base import base_of
 from geo_diloco.protocol.chain.ledger import Ledger
 from geo_diloco.protocol.chain.tail import TAIL_MAX
-from geo_diloco.protocol.events import ChainBase, ChainCompacted
+from geo_diloco.protocol.events import ChainCompacted
 from geo_diloco.protocol.messages import BlobRef
 from geo_diloco.runtime.driver import Driver
 from geo_diloco.runtime.storage.chain import StoredBase
 from geo_diloco.runtime.storage.disk import atomic_write, draft_path
 from geo_diloco.runtime.wire.identity import Identity
-from geo_diloco.runtime.wire.signed import Signed, seal_base
+from geo_diloco.runtime.wire.signed import Signed
 from geo_diloco.tape.record import predates_rotation
 
 COMPACT_FROM = 8192
@@ -46,18 +46,16 @@ def archive_inherited_chain(run_dir: RunDir) -> None:
         draft.unlink(missing_ok=True)
 
 
-def export_base(ledger: Ledger, staleness_max: int, identity: Identity) -> tuple[ChainBase, Signed]:
+def export_base(ledger: Ledger, staleness_max: int, identity: Identity, proof: tuple[Signed, ...] = ()) -> StoredBase:
     """Convert a ledger to a signed chain base. Raises LocalProtocolError if it cannot be made to fit.
 
     The records of work on recent versions outgrow a base in a large run, and are then reduced to each learner's last
     merged work. Repeated work is still refused, by its steps.
     """
-    base = base_of(ledger, staleness_max=staleness_max)
     try:
-        return base, seal_base(base, identity)
+        return StoredBase.sealed(base_of(ledger, staleness_max=staleness_max), identity, proof)
     except LocalProtocolError:
-        base = base_of(ledger, staleness_max=-1)
-        return base, seal_base(base, identity)
+        return StoredBase.sealed(base_of(ledger, staleness_max=-1), identity, proof)
 
 
 class Compactor:
@@ -66,7 +64,7 @@ class Compactor:
     def __init__(self, ctx: NodeContext, driver: Driver) -> None:
         self._ctx, self._driver, self._core = ctx, driver, driver.core
         self.proof = ProofCache(driver.core, ctx.chain)
-        self._current: tuple[float, Signed | None] = -math.inf, None
+        self._current: tuple[float, tuple[Signed, ...]] = -math.inf, ()
         self._exporting = asyncio.Lock()
 
     async def run(self) -> None:
@@ -96,7 +94,7 @@ class Compactor:
         ledger = oldest.copy()
         if ctx.may_serve:
             proof = self.proof.up_to(ledger.seq)
-            await ctx.chain.write_base(StoredBase(*await asyncio.to_thread(self._export, ledger), proof))
+            await ctx.chain.write_base(await asyncio.to_thread(self._export, ledger, proof))
         await asyncio.to_thread(archive_inherited_chain, ctx.run_dir)
         updates = await ctx.chain.drop_before(ledger.seq)
         self._driver.feed(ChainCompacted(ledger.seq))
@@ -113,27 +111,27 @@ class Compactor:
         """Save a snapshot's ledger and proof, from which a restart continues if the log before it is damaged."""
         try:
             proof = self.proof.up_to(ledger.seq)
-            stored = StoredBase(*await asyncio.to_thread(self._export, ledger), proof)
+            stored = await asyncio.to_thread(self._export, ledger, proof)
             await asyncio.to_thread(lambda: atomic_write(spare_base_path(self._ctx.run_dir), stored.to_bytes()))
         except (OSError, LocalProtocolError) as exc:
             self._ctx.log.note(
                 "snapshot", f"the snapshot's ledger could not be saved: {exc}", level="warning", cause=exc
             )
 
-    async def base_for(self, next_seq: int, state_seq: int | None) -> Signed | None:
-        """Return a chain base for a peer that is behind, or None if it needs none.
+    async def base_for(self, next_seq: int, state_seq: int | None) -> tuple[Signed, ...]:
+        """Return a chain base and the pages of its former contributors for a peer that is behind, if it needs one.
 
         A peer with recent weights gets the stored base. A peer with old weights gets one made from the current ledger.
         """
         stored, ledger = self._ctx.chain.base, self._core.ledger
         first = -1 if stored is None else stored.seq
         if state_seq is not None and state_seq >= max(first, ledger.seq - TAIL_MAX):
-            return stored.signed if stored is not None and next_seq <= first else None
+            return (stored.signed, *stored.former) if stored is not None and next_seq <= first else ()
         async with self._exporting:
             if ledger.heads and time.monotonic() - self._current[0] > BASE_AGE_S:
-                _, signed = await asyncio.to_thread(self._export, (ledger.before_finish or ledger).copy())
-                self._current = time.monotonic(), signed
+                current = await asyncio.to_thread(self._export, (ledger.before_finish or ledger).copy())
+                self._current = time.monotonic(), (current.signed, *current.former)
         return self._current[1]
 
-    def _export(self, ledger: Ledger) -> tuple[ChainBase, Signed]:
-        return export_base(ledger, self._ctx.manifest.sync.staleness_max, self._ctx.identity)
+    def _export(self, ledger: Ledger, proof: tuple[Signed, ...] = ()) -> StoredBase:
+        return export_base(ledger, self._ctx.manifest.sync.staleness_max, self._ctx.identity, proof)

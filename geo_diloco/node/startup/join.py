@@ -261,6 +261,8 @@ async def enter(
         async with join.until_refused():
             await _find_run_or_its_end(join, serves=serves)
             save_credential(run_dir, join.principal)
+            if join.url:  # for `status`, while this peer is still downloading
+                await book.remember(Contacts(), Contacts((address_from_url(join.url),)))
             register_folder(run_dir.root)
             await asyncio.to_thread(accept, join.manifest)
             check_download(

@@ -6,6 +6,7 @@ from collections import deque
 from typing import NamedTuple
 
 from geo_diloco.manifest import FragmentId, PeerId, RunId, Version
+from geo_diloco.protocol.chain.former import ExactWork, FormerContributors
 from geo_diloco.protocol.chain.ledger import BASES_KEPT, Ledger
 from geo_diloco.protocol.chain.plausibility import LENGTHS_KEPT
 from geo_diloco.protocol.chain.standings import StandingTable
@@ -40,6 +41,7 @@ def base_of(ledger: Ledger, *, staleness_max: int) -> ChainBase:
         totals=tuple(ledger.totals),
         contributors=tuple(ledger.contributors.values()),
         standings=tuple(ledger.standings),
+        former=ledger.former.to_text(ledger.exact.values()),
     )
 
 
@@ -73,6 +75,10 @@ def ledger_from(base: ChainBase, *, gain_max: float, only: PeerId | None) -> Led
         ledger.leases.frontier = base.lease_frontier
         ledger.leases.apply(base.leases)
         ledger.contributors = {each.peer: each for each in base.contributors}
+        ledger.former = FormerContributors.from_text(base.former)
+        size = max(1, sum(ledger.num_elements))
+        for row in base.contributors:  # an older release's base has only these rounded totals
+            ledger.exact[row.peer] = ledger.former.pop(row.peer) or ExactWork(row.peer, row.tokens * size, row.rounds)
         ledger.standings = StandingTable(base.standings)
     return ledger
 

@@ -17,6 +17,7 @@ from typing import Any, TypeVar
 from geo_diloco.manifest import BranchId, Digest, FragmentId, PeerId, Seq, Term, Version
 from geo_diloco.protocol.amendments import Amended, newest_number, policy_of, with_amendment
 from geo_diloco.protocol.ballots import AmendmentSummary, Elector, EntrySummary, Opened
+from geo_diloco.protocol.chain.former import ExactWork, FormerContributors
 from geo_diloco.protocol.chain.momentum import mu_max
 from geo_diloco.protocol.chain.plausibility import LENGTHS_KEPT
 from geo_diloco.protocol.chain.series import TIMELINE_ROUNDS, round_of
@@ -50,6 +51,7 @@ MERGED_ROWS_MAX = 32_768
 """The most (learner, fragment) pairs whose last merged step is remembered. MERGED_PEERS_MIN can raise it."""
 MERGED_PEERS_MIN = 2048
 CONTRIBUTORS_MAX = 2048
+"""The most rows in `contributors`. The others move to `former`."""
 SERIES_MAX = 2048
 """The most rows in each of the ledger's series, `heldout` and `totals`."""
 
@@ -109,6 +111,10 @@ class Ledger:
 
     Only peers that may serve keep them.
     """
+    exact: dict[PeerId, ExactWork] = field(default_factory=dict, compare=False, repr=False)
+    """The same learners' totals before they are rounded down."""
+    former: FormerContributors = field(default_factory=FormerContributors, compare=False, repr=False)
+    """The totals of all other learners. No decision depends on them."""
     timeline: tuple[RoundStatus, ...] = field(default=(), compare=False)
     amended: tuple[Amended, ...] = ()
     """The amendments that are still in force; see `amendments.rules_at`."""
@@ -166,6 +172,8 @@ class Ledger:
             heldout=list(self.heldout),
             totals=list(self.totals),
             contributors=dict(self.contributors),
+            exact=dict(self.exact),
+            former=self.former.copy(),
             leases=self.leases.copy(),
             standings=StandingTable(self.standings),
         )
@@ -298,12 +306,18 @@ class Ledger:
             self._credit(entry)
 
     def _credit(self, entry: Commit) -> None:
-        size, total = self.num_elements[entry.fragment], max(1, sum(self.num_elements))
+        size = self.num_elements[entry.fragment]
+        total = max(1, sum(self.num_elements))
         for each in entry.participants:
-            peer, tokens, rounds = self.contributors.pop(each.peer, (each.peer, 0, 0))
-            self.contributors[peer] = Contributor(peer, tokens + each.tokens_unmerged * size // total, rounds + 1)
+            old = self.exact.get(each.peer) or self.former.pop(each.peer) or ExactWork(each.peer, 0, 0)
+            work = self.exact[each.peer] = ExactWork(
+                each.peer, old.weighted + size * each.tokens_unmerged, old.rounds + 1
+            )
+            self.contributors.pop(each.peer, None)  # keeps the order of last use
+            self.contributors[each.peer] = Contributor(each.peer, work.weighted // total, work.rounds)
         while len(self.contributors) > CONTRIBUTORS_MAX:
-            del self.contributors[next(iter(self.contributors))]
+            oldest = self.contributors.pop(next(iter(self.contributors)))
+            self.former.add(self.exact.pop(oldest.peer))
 
     def _remember_base(self, fragment: FragmentId, digest: Digest, version: Version) -> None:
         bases = self.bases[fragment]

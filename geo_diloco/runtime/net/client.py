@@ -41,6 +41,15 @@ from geo_diloco.runtime.net.relay_choice import KnownRelays
 from geo_diloco.runtime.net.sockets import READ_BYTES, bytes_acked, socket_factory
 from geo_diloco.runtime.storage.archive import LIST_BYTES_MAX, ArchivedSnapshot, list_from_json
 from geo_diloco.runtime.storage.pieces import PIECE_BYTES, blob_ref, num_pieces, status_from_headers
+from geo_diloco.runtime.wire.credit import (
+    EXCHANGE_BYTES_MAX,
+    OWN_CREDIT_BYTES_MAX,
+    PEOPLE_BYTES_MAX,
+    OwnCredit,
+    PeopleExchange,
+    PeopleList,
+    PersonClaim,
+)
 from geo_diloco.runtime.wire.group import CHECK_IN_PATH, MESSAGE_BYTES_MAX
 from geo_diloco.runtime.wire.places import PLACE_BYTES_MAX, PLACE_LIST_BYTES_MAX, PlaceAnswer, PlaceList, parse_places
 from geo_diloco.runtime.wire.relay_list import RELAY_LIST_BYTES_MAX
@@ -426,15 +435,25 @@ async def fetch_proof(
 
 
 async def fetch_base(
-    session: Session, base_url: str, next_seq: int, state_seq: int | None, *, counters: ByteCounters | None = None
-) -> Signed | None:
-    """Return an unverified chain base, or None if the peer's entries from `next_seq` on are enough to catch up.
+    session: Session,
+    base_url: str,
+    next_seq: int,
+    state_seq: int | None,
+    *,
+    with_former: bool = False,
+    counters: ByteCounters | None = None,
+) -> list[Signed]:
+    """Return an unverified chain base, or nothing if the peer's entries from `next_seq` on are enough to catch up.
 
-    Without `state_seq`, return the peer's current ledger.
+    Without `state_seq`, return the peer's current ledger. A server may ask for the pages of its former contributors,
+    which then follow it.
     """
     url = f"{base_url}/v1/base?from={next_seq:d}" + ("" if state_seq is None else f"&state={state_seq:d}")
-    body = await _get_body(session, url, bytes_max=LINE_BYTES_MAX, counters=counters)
-    return Signed.from_line(body) if body else None
+    url += "&former=1" if with_former else ""
+    body = await _get_body(
+        session, url, bytes_max=PEOPLE_BYTES_MAX if with_former else LINE_BYTES_MAX, counters=counters
+    )
+    return [Signed.from_line(line) for line in body.splitlines()]
 
 
 async def fetch_snapshot(session: Session, base_url: str, *, counters: ByteCounters | None = None) -> Signed | None:
@@ -506,6 +525,25 @@ async def post_place_list(session: Session, base_url: str, places: PlaceList) ->
     """Give a standby the syncer's list, and return the machines that the standby knows of."""
     body = places.model_dump_json().encode()
     return parse_places(PlaceList, await _post(session, f"{base_url}/v1/places", body, PLACE_LIST_BYTES_MAX))
+
+
+async def post_claim(session: Session, base_url: str, claim: PersonClaim, *, counters: ByteCounters) -> OwnCredit:
+    """Say whose machine this is, and learn where that person stands. A peer before 0.15.0 raises TransferRefused."""
+    sent = claim.to_bytes()
+    body = await _post(session, f"{base_url}/v1/credit", sent, OWN_CREDIT_BYTES_MAX)
+    counters.control_out += len(sent)
+    counters.control_in += len(body)
+    return OwnCredit.parse(body)
+
+
+async def fetch_people(session: Session, base_url: str) -> PeopleList:
+    return PeopleList.parse(
+        await _get_body(session, f"{base_url}/v1/credit", bytes_max=PEOPLE_BYTES_MAX, counters=None)
+    )
+
+
+async def exchange_people(session: Session, base_url: str, request: PeopleExchange) -> PeopleExchange:
+    return PeopleExchange.parse(await _post(session, f"{base_url}/v1/people", request.to_bytes(), EXCHANGE_BYTES_MAX))
 
 
 async def _post(session: Session, url: str, body: bytes, bytes_max: int) -> bytes:

@@ -76,6 +76,7 @@ from geo_diloco.runtime.storage.store import BlobStore
 from geo_diloco.runtime.transfer.context import BandwidthLimits
 from geo_diloco.runtime.wire.authorization import Principal
 from geo_diloco.runtime.wire.cache import CacheKey
+from geo_diloco.runtime.wire.credit import CLAIM_BYTES_MAX, EXCHANGE_BYTES_MAX, OwnCredit, PeopleExchange, PersonClaim
 from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.places import PLACE_LIST_BYTES_MAX, PlaceAnswer, PlaceList, parse_places
 from geo_diloco.runtime.wire.relay_list import RELAY_LIST_BYTES_MAX
@@ -119,8 +120,20 @@ class ServerPort(BlobPort, Protocol):
         """Return up to `limit` of the durable entries that prove who the syncer is, starting at index `first`."""
 
     async def snapshot(self, fragments: tuple[int, ...] | None) -> Signed | None: ...
-    async def base(self, next_seq: int, state_seq: int | None) -> Signed | None:
-        """Return the chain base, if any, for a peer that needs entry `next_seq` and has weights as of `state_seq`."""
+    async def base(self, next_seq: int, state_seq: int | None) -> Sequence[Signed]:
+        """Return the chain base, if any, for a peer that needs entry `next_seq` and has weights as of `state_seq`.
+
+        The pages of its former contributors follow it.
+        """
+
+    def claimed(self, claim: PersonClaim, machine: PeerId | None) -> OwnCredit:
+        """Take a person's claim to the machine that sent it. May raise Refusal or RemoteProtocolError."""
+
+    def people(self) -> bytes:
+        """Return a `PeopleList`. May raise Refusal."""
+
+    def exchange_people(self, request: PeopleExchange) -> PeopleExchange:
+        """May raise Refusal or RemoteProtocolError."""
 
     def status(self) -> dict[str, Any]: ...
     def contacts(self) -> Contacts:
@@ -233,6 +246,9 @@ class HttpServer:
             ("POST", "/v1/place", self._place),
             ("POST", "/v1/places", self._place_list),
             ("POST", "/v1/relays", self._relay_list),
+            ("GET", "/v1/credit", self._people),
+            ("POST", "/v1/credit", self._claim),
+            ("POST", "/v1/people", self._people_exchange),
             ("GET", "/v1/control", self._control),
             ("GET", "/v1/order", self._order_nonce),
             ("POST", "/v1/order", self._order),
@@ -386,8 +402,14 @@ class HttpServer:
 
     async def _base(self, request: web.Request) -> web.StreamResponse:
         state_seq = number(request.query["state"], "state") if "state" in request.query else None
-        signed = await self._port.base(number(request.query.get("from", "0"), "from"), state_seq)
-        return await self._entries(request, [signed] if signed else [])
+        with_former = "former" in request.query
+        if with_former and request[METER].requester.role != "standby":
+            raise Refusal(403, "not-standby", "only a founder or standby gets the former contributors")
+        lines = await self._port.base(number(request.query.get("from", "0"), "from"), state_seq)
+        if not with_former:
+            return await self._entries(request, lines[:1])
+        body = await asyncio.to_thread(lambda: b"".join(each.to_line().encode() + b"\n" for each in lines))
+        return await self._respond(request, body, "application/jsonl")
 
     async def _snapshot(self, request: web.Request) -> web.StreamResponse:
         wanted = request.query.get("fragments")
@@ -444,6 +466,26 @@ class HttpServer:
         except RemoteProtocolError as exc:
             raise Refusal(400, "malformed", exc.detail) from exc
         return await self._respond(request, newest, "application/octet-stream")
+
+    async def _people(self, request: web.Request) -> web.StreamResponse:
+        return await self._respond(request, self._port.people(), "application/json")
+
+    async def _claim(self, request: web.Request) -> web.StreamResponse:
+        body = await read_all(request, "a claim", CLAIM_BYTES_MAX)
+        rights = rights_of(request)
+        try:
+            own = self._port.claimed(PersonClaim.parse(body), None if rights is None else rights.peer)
+        except RemoteProtocolError as exc:
+            raise Refusal(400, "malformed", exc.detail) from exc
+        return await self._respond(request, own.to_bytes(), "application/json")
+
+    async def _people_exchange(self, request: web.Request) -> web.StreamResponse:
+        body = await read_all(request, "a list of people", EXCHANGE_BYTES_MAX)
+        try:
+            answer = self._port.exchange_people(PeopleExchange.parse(body))
+        except RemoteProtocolError as exc:
+            raise Refusal(400, "malformed", exc.detail) from exc
+        return await self._respond(request, answer.to_bytes(), "application/json")
 
     async def _respond(self, request: web.Request, body: bytes, content_type: str) -> web.StreamResponse:
         self.counters.control_out += len(body)

@@ -22,7 +22,8 @@ from geo_diloco.protocol.events import ChainBase
 from geo_diloco.protocol.messages import BlobRef, Commit, Entry, Reform
 from geo_diloco.runtime.storage.disk import atomic_write
 from geo_diloco.runtime.storage.store import ChainStore, LogLocation
-from geo_diloco.runtime.wire.signed import Signed, open_base, open_entry
+from geo_diloco.runtime.wire.identity import Identity
+from geo_diloco.runtime.wire.signed import Signed, open_base, open_entry, seal_base, seal_former
 
 Link = tuple[Signed, Entry]
 REPAIR = "start the folder's peer again, which removes the damaged lines"
@@ -35,6 +36,12 @@ class StoredBase:
     base: ChainBase
     signed: Signed
     proof: tuple[Signed, ...]
+    former: tuple[Signed, ...] = ()
+
+    @classmethod
+    def sealed(cls, base: ChainBase, identity: Identity, proof: tuple[Signed, ...]) -> StoredBase:
+        """Raises LocalProtocolError if the base is too large."""
+        return cls(base, seal_base(base, identity), proof, seal_former(base, identity))
 
     @property
     def seq(self) -> Seq:
@@ -42,7 +49,7 @@ class StoredBase:
 
     def to_bytes(self) -> bytes:
         """Serialize as one signed line per item, plus a checksum so that a restart need not verify the proof."""
-        lines = "\n".join(each.to_line() for each in (self.signed, *self.proof)).encode()
+        lines = "\n".join(each.to_line() for each in (self.signed, *self.proof, *self.former)).encode()
         return lines + b"\n" + _checksum(lines) + b"\n"
 
 
@@ -60,8 +67,10 @@ def read_base(log: Path, run: RunId) -> StoredBase | None:
         lines, _, checksum = base_path(log).read_bytes().rstrip().rpartition(b"\n")
         if checksum != _checksum(lines):
             raise ValueError("checksum mismatch")
-        signed, *proof = map(Signed.from_line, lines.splitlines())
-        return StoredBase(open_base(signed, run), signed, tuple(proof))
+        signed, *rest = map(Signed.from_line, lines.splitlines())
+        proof = tuple(each for each in rest if each.purpose != "former")
+        former = tuple(rest[len(proof) :])
+        return StoredBase(open_base(signed, run, former), signed, proof, former)
     except FileNotFoundError:
         return None
     except (OSError, ValueError, RemoteProtocolError) as exc:

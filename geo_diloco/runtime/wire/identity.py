@@ -6,6 +6,7 @@ The private key never leaves this module, so it can't reach a log or a tape.
 from __future__ import annotations
 
 import ctypes
+import hmac
 import os
 import re
 import secrets
@@ -48,6 +49,11 @@ class Identity:
         return cls(Ed25519PrivateKey.generate())
 
     @classmethod
+    def derived(cls, secret: bytes, purpose: str) -> Identity:
+        """Return the key that a secret has for one purpose. It tells nothing of the secret's other keys."""
+        return cls(Ed25519PrivateKey.from_private_bytes(hmac.digest(secret, purpose.encode(), "sha256")))
+
+    @classmethod
     def load_or_create(cls, path: Path, *, repair: str = "restore it, or remove it to become a new peer") -> Identity:
         """Load the PEM key in `path`, first creating one that only its owner can read if the file is missing.
 
@@ -56,7 +62,7 @@ class Identity:
         """
         try:
             if not path.exists():
-                _create_key_file(path, cls.generate()._to_pem())
+                create_key_file(path, cls.generate()._to_pem())
             return cls(_read_key_file(path, repair))
         except OSError as exc:
             raise RunDirError(f"identity key {path}: {exc.strerror or exc}; give a folder you can write to") from exc
@@ -132,7 +138,8 @@ def is_peer_id(text: object) -> bool:
     return isinstance(text, str) and _PEER_ID.fullmatch(text) is not None
 
 
-def _create_key_file(path: Path, pem: bytes) -> None:
+def create_key_file(path: Path, pem: bytes) -> None:
+    """Write a file that only its owner can read, unless another process has just done so. Raises OSError."""
     path.parent.mkdir(parents=True, exist_ok=True)
     draft = path.with_name(f".{path.name}.{secrets.token_hex(8)}.tmp")
     handle = system.open_descriptor(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)

@@ -15,7 +15,7 @@ import re
 import types
 import typing
 import zlib
-from collections.abc import Callable, Hashable
+from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass
 from typing import Annotated, Any, Literal, NewType, TypeVar, cast
 
@@ -34,7 +34,7 @@ from geo_diloco.protocol.reasons import Text
 from geo_diloco.runtime.wire.identity import Identity, verify
 
 T = TypeVar("T")
-Purpose = Literal["entry", "snapshot", "envelope", "order", "amendment", "base"]
+Purpose = Literal["entry", "snapshot", "envelope", "order", "amendment", "base", "former"]
 
 MESSAGE_BYTES_MAX = 1 << 20
 """Maximum size of an envelope's body."""
@@ -49,6 +49,8 @@ ORDER_BYTES_MAX = 256 << 10
 """Maximum size of an admin order, which may contain a signed amendment or reform."""
 AMENDMENT_BYTES_MAX = 160 << 10
 """Maximum size of an amendment. The largest access policy fits."""
+
+FORMER_PAGE_CHARACTERS = 1 << 20
 
 _LINE_OVERHEAD = 1024
 MESSAGE_LINE_BYTES_MAX = 2 * MESSAGE_BYTES_MAX + _LINE_OVERHEAD
@@ -161,16 +163,47 @@ def open_snapshot(signed: Signed) -> Snapshot:
 
 
 def seal_base(base: ChainBase, identity: Identity) -> Signed:
-    return _seal(_BASE, base, identity, "base")
+    """Sign a base without its former contributors, as every release can read it. `seal_former` signs those."""
+    return _seal(_BASE, dataclasses.replace(base, former=""), identity, "base")
 
 
-def open_base(signed: Signed, run: RunId) -> ChainBase:
+def seal_former(base: ChainBase, identity: Identity) -> tuple[Signed, ...]:
+    """Sign a base's former contributors, in as many pages as they need."""
+    starts = range(0, len(base.former), FORMER_PAGE_CHARACTERS)
+    bodies = (
+        _page_heading(base, number, len(starts)) + base.former[start : start + FORMER_PAGE_CHARACTERS]
+        for number, start in enumerate(starts)
+    )
+    return tuple(
+        Signed(body, identity.peer_id, identity.sign(_signed_bytes("former", body.encode())), "former")
+        for body in bodies
+    )
+
+
+def _page_heading(base: ChainBase, number: int, count: int) -> str:
+    return f"{base.position.head_digest} {number + 1}/{count}\n"
+
+
+def _open_former(base: ChainBase, pages: Sequence[Signed], signer: PeerId) -> str:
+    parts = []
+    for number, page in enumerate(pages):
+        heading = _page_heading(base, number, len(pages))
+        is_signed = verify(signer, _signed_bytes("former", page.body.encode("utf-8", "replace")), page.signature)
+        if not (is_signed and page.body.startswith(heading)):
+            raise RemoteProtocolError("the former contributors are incomplete, or not this base's", peer=signer)
+        parts.append(page.body.removeprefix(heading))
+    if not _FORMER_LINES.fullmatch(text := "".join(parts)):
+        raise RemoteProtocolError("the former contributors are malformed", peer=signer)
+    return text
+
+
+def open_base(signed: Signed, run: RunId, former: Sequence[Signed] = ()) -> ChainBase:
     """Verify the signature and the owner's orders. `proof.check_base` decides whether to trust the signer."""
     base = _open(_BASE, signed, "base")
     for each in base.position.amended:
         expected = AmendmentOrder(run=run, branch=each.branch, number=each.number, changes=each.changes)
         _check_order(each.order, each.owner, expected, signed.signer)
-    return base
+    return dataclasses.replace(base, former=_open_former(base, former, signed.signer))
 
 
 def seal_envelope(envelope: Envelope, identity: Identity) -> str:
@@ -343,6 +376,7 @@ _HEX_64 = re.compile(r"[0-9a-f]{64}")
 _HEX_40 = re.compile(r"[0-9a-f]{40}")
 _HEX_16 = re.compile(r"[0-9a-f]{16}")
 _HEX_64_OR_EMPTY = re.compile(r"(?:[0-9a-f]{64})?")
+_FORMER_LINES = re.compile(r"(?:[0-9a-f]{64},(?:0|[1-9][0-9]{0,39}),[1-9][0-9]{0,15}\n)*+")
 _ALPHABETS: dict[object, re.Pattern[str]] = {
     PeerId: _HEX_64,
     Digest: _HEX_64,

@@ -17,7 +17,7 @@ from typing import Annotated, Any, NamedTuple
 from pydantic import BaseModel, ConfigDict, Field, PlainSerializer, Strict, ValidateAs, ValidationError
 
 from geo_diloco.common.observability import Counters
-from geo_diloco.common.peer_names import SHORT_ID, PeerNames, name_in
+from geo_diloco.common.peer_names import PeerNames, name_in
 from geo_diloco.common.wording import text_of
 from geo_diloco.errors import RemoteProtocolError
 from geo_diloco.manifest import RunRules, ScriptSpec
@@ -45,7 +45,6 @@ from geo_diloco.runtime.wire.samples import SamplesInfo
 
 ROUNDS_SHOWN = 12
 CONTRIBUTORS_SHOWN = 1024
-LEADERS_SHOWN = 100
 COARSE_RATE = 10
 """Below this many tokens per second, the core's integer average is too coarse to show."""
 _AS_LIST = PlainSerializer(list, return_type=list)
@@ -696,7 +695,6 @@ def build_status(
         learners=learner_infos(core),
         places=core.rules.sync.places or None,
         contributors=top_contributors((each for each in core.contributors if each.peer not in present), {}),
-        credit=credit_info(core.contributors),
         curve=loss_curve(core.heldout, core.totals),
         timeline=[
             TimedRoundInfo(**_row(exact.get(each.seq, each)), age_s=ages.get(each.seq)) for each in core.timeline
@@ -754,15 +752,6 @@ def top_contributors(rows: Iterable[Contributor], hosts: Mapping[str, str]) -> l
         ContributorInfo(peer=peer, host=hosts.get(peer, ""), tokens_merged=tokens, rounds=rounds)
         for peer, tokens, rounds in sorted(rows, key=lambda each: -each.tokens)[:CONTRIBUTORS_SHOWN]
     ]
-
-
-def credit_info(rows: Collection[Contributor]) -> CreditInfo:
-    leaders = sorted(rows, key=lambda each: -each.tokens)[:LEADERS_SHOWN]
-    return CreditInfo(
-        people=len(rows),
-        tokens=sum(each.tokens for each in rows),
-        leaders=[PersonInfo(id=each.peer[:SHORT_ID], name="", tokens=each.tokens, machines=1) for each in leaders],
-    )
 
 
 def schedule_info(rules: RunRules, deadline_ms: int | None = None) -> ScheduleInfo:
@@ -854,8 +843,6 @@ def _learner(learner: LearnerStatus, merged: Contributor | None) -> LearnerInfo:
         idle_s=learner.idle_ms / 1000,
         has_left=learner.said_goodbye,
         is_volunteer=learner.is_volunteer,
-        person=learner.peer[:SHORT_ID],
-        public_name="",
         first_heldout=learner.heldout[0] if learner.heldout else None,
         heldout=learner.heldout[1] if learner.heldout else None,
         uplink=text_of(learner.uplink),

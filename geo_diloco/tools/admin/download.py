@@ -26,7 +26,14 @@ from geo_diloco.node.search import fetch_authority, is_findable, known_contacts,
 from geo_diloco.node.startup.base_model import fetch_base
 from geo_diloco.node.startup.download import SnapshotDownload
 from geo_diloco.protocol.messages import BlobRef, Commit, Entry, Finished, Snapshot
-from geo_diloco.runtime.net.client import Session, exchange_description, fetch_entries, fetch_snapshot, fetch_status
+from geo_diloco.runtime.net.client import (
+    Session,
+    exchange_description,
+    fetch_entries,
+    fetch_people,
+    fetch_snapshot,
+    fetch_status,
+)
 from geo_diloco.runtime.net.signing import sign_requests
 from geo_diloco.runtime.storage.assets import AssetStore, ref_of
 from geo_diloco.runtime.storage.description import DescriptionStore
@@ -38,6 +45,7 @@ from geo_diloco.runtime.wire.proof import Authority, check_entry, check_snapshot
 from geo_diloco.runtime.wire.signed import open_entry, open_snapshot
 from geo_diloco.runtime.wire.status import RunStatus
 from geo_diloco.runtime.wire.urls import address_from_url, url_from_address
+from geo_diloco.tools.admin.export_credit import DOWNLOADED_FILE
 from geo_diloco.tools.admin.locate import LocatedPeer, PeerFinder
 from geo_diloco.tools.admin.weights import Chain, StoredWeights, check_layout, from_snapshot
 
@@ -96,6 +104,7 @@ async def download(
                     await _download_base(transfers, syncer, folder, log)
                 snapshot, tail = await _newest_state(transfers.session, syncer, log)
                 status = await fetch_status(transfers.session, syncer.url)
+                people = await fetch_people(transfers.session, syncer.url) if "credit" in status else None
                 blobs = [*snapshot.theta, *assets.values(), *(e.update for _, e in tail if isinstance(e, Commit))]
                 store.sweep({store.put(b"").digest, *(blob.digest for blob in blobs)})  # an empty file is not fetched
                 await SnapshotDownload(transfers, store, syncer=syncer.url, others=(), log=log).fetch(blobs)
@@ -108,6 +117,8 @@ async def download(
                 log.note("export", f"{problem}; if another peer took over, export its folder", level="warning")
             folder.manifest.write_bytes(syncer.manifest.canonical_bytes())
             folder.summary.write_text(json.dumps(status))  # its losses go into the model card
+            if people is not None:
+                (folder.root / DOWNLOADED_FILE).write_bytes(people.to_bytes())
             for name, blob in assets.items():
                 (folder.assets / name).parent.mkdir(parents=True, exist_ok=True)
                 (folder.assets / name).write_bytes(store.get(blob))

@@ -62,6 +62,7 @@ from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.runtime.wire.invite_source import invite_text, is_indirect
 from geo_diloco.runtime.wire.status import RunStatus
 from geo_diloco.tools.admin.download import download, model_assets
+from geo_diloco.tools.admin.export_credit import add_credit
 from geo_diloco.tools.admin.status import is_under_way
 from geo_diloco.tools.admin.stopped import folder_archive, stopped_status
 from geo_diloco.tools.admin.weights import StoredWeights, from_archive, stored_weights
@@ -160,6 +161,7 @@ def write_export(
         write_model(model, manifest, draft, assets=assets, dtype=dtype, facts=metadata, merge=merge, script=description)
         if with_results and adapter_scale == 1:
             _add_report(draft, weights, manifest, log, show_rows=show_rows)
+        add_credit(draft, weights.folder, manifest, log)
         if with_results and snapshot is None:
             _report_better_snapshot(weights, metadata, manifest, log)
     if is_kept and (weights.folder is not scratch or known_folders()):  # for `remove`
@@ -185,6 +187,7 @@ def add_results(root: Path, to: Path, log: EventLog) -> None:
     base = shared_skeleton(replace(manifest.model, lora=None))
     (to / "README.md").write_text(model_card(manifest, to, base, facts), "utf-8")
     _add_report(to, weights, manifest, log, show_rows=False)
+    add_credit(to, weights.folder, manifest, log)
     atomic_write(to / "geo_diloco.json", (json.dumps(facts, indent=2, sort_keys=True) + "\n").encode())
     shutil.copymode(to / "README.md", to / "geo_diloco.json")
     _report(weights, manifest, log, is_downloaded=False)

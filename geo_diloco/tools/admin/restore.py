@@ -32,13 +32,14 @@ from geo_diloco.runtime.storage.assets import AssetStore, ref_of
 from geo_diloco.runtime.storage.chain import StoredBase, base_path
 from geo_diloco.runtime.storage.description import DESCRIPTION_FILE
 from geo_diloco.runtime.storage.disk import DiskError, atomic_write
+from geo_diloco.runtime.storage.people import PEOPLE_FILE, HiddenStore
 from geo_diloco.runtime.storage.policy import POLICY_FILE, PolicyStore
 from geo_diloco.runtime.storage.store import BlobStore
 from geo_diloco.runtime.wire.authorization import Principal
 from geo_diloco.runtime.wire.credentials import derive_token, token_key
 from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.invite import Invite
-from geo_diloco.runtime.wire.signed import seal_amendment, seal_base, seal_snapshot
+from geo_diloco.runtime.wire.signed import seal_amendment, seal_snapshot
 from geo_diloco.runtime.wire.urls import address_from_url, url_from_address
 from geo_diloco.tools.admin.locate import LocatedPeer, PeerFinder
 from geo_diloco.tools.admin.owner import ANSWER_S, lease_scaled
@@ -317,12 +318,19 @@ class _Restorer:
         folder.state.mkdir(exist_ok=True)
         signed = seal_snapshot(snapshot, self._owner)
         atomic_write(folder.state / f"snapshot-{snapshot.seq:012d}.json", signed.to_line().encode())
-        base = StoredBase(backup.base, seal_base(backup.base, self._owner), record.proof)
+        base = StoredBase.sealed(backup.base, self._owner, record.proof)
         atomic_write(base_path(folder.chain), base.to_bytes())
         atomic_write(folder.chain, "".join(f"{each.to_line()}\n" for each in record.entries).encode())
         atomic_write(folder.layout, record.layout.encode())
         if description := next((body for body, _ in self._documents("description")), b""):
             atomic_write(folder.root / DESCRIPTION_FILE, description)
+        if record.people:
+            atomic_write(folder.root / PEOPLE_FILE, record.people.encode())
+        hidden = HiddenStore(folder.root, run=snapshot.run, owner=backup.manifest.founder)
+        for body, _ in self._documents("hidden"):
+            with suppress(RemoteProtocolError):
+                hidden.offer(body.decode("ascii", "replace"))
+        hidden.sync()
         if backup.is_finished:
             (folder.root / RESTORED_FILE).unlink()
         else:

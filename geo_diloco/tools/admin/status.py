@@ -142,6 +142,8 @@ def _invite_of(folder: RunDir, run: RunId, known: Contacts) -> Invite:
         if invite.run == run:
             return invite
     try:
+        if known.addresses and not known.maddrs:
+            return Invite(run=run, bootstraps=(), contacts=known.addresses[:1])
         return Invite(run=run, bootstraps=known.maddrs[:BOOTSTRAPS_MAX] or (UNKNOWN_BOOTSTRAP,))
     except InviteError as exc:
         raise RunDirError(f"{folder.contacts} is damaged: {exc}; ask with the run's invite") from exc
@@ -246,6 +248,8 @@ async def _if_syncer(others: list[dict[str, Any]], peer: LocatedPeer) -> dict[st
 
 async def _from_directory(finder: PeerFinder, known: Contacts, reasons: list[str]) -> dict[str, Any] | None:
     """Return the listed syncer's status, else that of the most advanced standby. `reasons` gets why there is none."""
+    if finder.invite.bootstraps == (UNKNOWN_BOOTSTRAP,):
+        raise DirectoryError("this folder knows no address of the run; ask with the run's invite")
     standbys = list[dict[str, Any]]()
     async with visited_directory(finder.invite, known, reasons.append) as directory:
         while True:

@@ -10,6 +10,7 @@ from geo_diloco.errors import RemoteProtocolError, RunDirError
 from geo_diloco.monitoring.health import Observation
 from geo_diloco.monitoring.problems import StoppedRole
 from geo_diloco.node.folder.corpus_summary import read_summary
+from geo_diloco.node.folder.credit import folder_credit
 from geo_diloco.node.folder.evaluators import newest_evaluators
 from geo_diloco.node.folder.finished import last_status, partial_ledger, whole_ledger
 from geo_diloco.node.folder.rundir import RunDir, is_held, joined_snapshot, read_manifest
@@ -24,7 +25,6 @@ from geo_diloco.runtime.wire.status import (
     RunStatus,
     SyncerInfo,
     TimedRoundInfo,
-    credit_info,
     epoch_of,
     rule_infos,
     schedule_info,
@@ -122,10 +122,10 @@ def stopped_status(folder: RunDir) -> RunStatus | None:
         contributors=top_contributors(
             ledger.contributors.values(), {each.peer: each.host for each in summary.learners}
         ),
-        credit=credit_info(ledger.contributors.values()),
         schedule=schedule_info(rules_at(manifest.rules(), whole.amended, whole.plan)) if whole else summary.schedule,
         rules=rule_infos(rules_at(manifest.rules(), whole.amended, whole.plan), whole.amended)
         if whole
         else summary.rules,
     )
+    status = folder_credit(folder, manifest, ledger).in_status(status)
     return with_reported(status, manifest.script, summary.reported_values)

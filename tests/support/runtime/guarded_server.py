@@ -28,7 +28,13 @@ from geo_diloco.runtime.wire.signed import Order, seal_amendment, seal_envelope,
 from geo_diloco.runtime.wire.urls import public_url, url_from_host
 from tests.support.runtime.samples import RememberingPort, envelope, hello
 
-JSON_BODIES = {"/v1/description": b"{}", "/v1/places": b"{}", "/v1/samples": b'{"commits": 0}'}
+JSON_BODIES = {
+    "/v1/description": b"{}",
+    "/v1/samples": b'{"commits": 0}',
+    "/v1/places": b"{}",
+    "/v1/people": b"{}",
+    "/v1/credit": b'{"key": "%b", "name": "", "signature": ""}' % (b"a" * 64),
+}
 OWNER = Identity.generate()
 PRIVATE = RunManifest(founder=OWNER.peer_id, admission="token", tls=True, token_key=token_key("token"))
 UPGRADE = {

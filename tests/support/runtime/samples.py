@@ -42,6 +42,7 @@ from geo_diloco.runtime.net.control import ControlLink
 from geo_diloco.runtime.server.app import HttpServer
 from geo_diloco.runtime.storage.store import BlobStore
 from geo_diloco.runtime.transfer.context import BandwidthLimits, TransferContext
+from geo_diloco.runtime.wire.credit import OwnCredit
 from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.signed import Order, Signed, seal_entry
 from geo_diloco.runtime.wire.urls import url_from_address
@@ -202,8 +203,8 @@ class RememberingPort:
     async def snapshot(self, fragments: tuple[int, ...] | None) -> Signed | None:
         return self.newest_snapshot
 
-    async def base(self, next_seq: int, state_seq: int | None) -> Signed | None:
-        return None
+    async def base(self, next_seq: int, state_seq: int | None) -> tuple[Signed, ...]:
+        return ()
 
     def status(self) -> dict[str, Any]:
         return {"name": "run", "role": self.role} | self.more_status
@@ -213,6 +214,16 @@ class RememberingPort:
 
     def sampled(self, answers, author):
         pass
+
+    def claimed(self, claim, machine):
+        counts = dict.fromkeys(("tokens", "machines", "rank", "people", "tokens_total", "machine_tokens"), 0)
+        return OwnCredit(id=claim.key[:12], name=claim.name, merged_until=[], **counts)
+
+    def people(self):
+        return b'{"people": []}'
+
+    def exchange_people(self, request):
+        return request
 
     def contacts(self) -> Contacts:
         return self.known

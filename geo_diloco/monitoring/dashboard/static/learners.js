@@ -1,4 +1,4 @@
-// The table of learners. It holds one page of rows, however large the run is.
+// The tables of learners and of people. Each holds one page of rows, however large the run is.
 
 import { bitRate, byId, compact, decimal, element, fill, integer, machineId, note, percent, unitOf } from "./text.js";
 
@@ -46,6 +46,19 @@ export function showLearners(status, isStale) {
   byId("columns").children[rateColumn].querySelector("button").textContent = `${view.unit}/s`;
   view.empty = status.tokens_total ? "This peer has no list of learners." : "No learner has joined.";
   draw();
+  showCredit(status.credit);
+}
+
+function showCredit({ people, tokens, leaders }) {
+  const shown = leaders.slice(0, PAGE_SIZE);
+  const cells = (person) => [
+    [element("bdi", { class: "name", title: person.name }, person.name || person.id), note(person.name ? person.id : "")],
+    [percent(person.tokens / (tokens || 1)), note(`${compact(person.tokens)} ${view.unit.toLowerCase()}`)],
+    [integer(person.machines)],
+  ];
+  fill("leaders", ...shown.map((person) => element("tr", {}, ...cells(person).map((cell) => element("td", {}, ...cell)))));
+  fill("people", people > shown.length ? `The first ${shown.length} of ${integer(people)} people` : "");
+  byId("credit").hidden = people < 2 && !leaders.some((person) => person.name);
 }
 
 function stateOf(learner, standing, finished, isStale) {

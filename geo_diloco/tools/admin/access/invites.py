@@ -17,6 +17,7 @@ from geo_diloco.errors import ConfigError, DirectoryError
 from geo_diloco.node.folder.credentials import LEARNER_INVITE_NAME
 from geo_diloco.protocol.access import KEPT_MAX, AccessPolicy, AccessRole
 from geo_diloco.protocol.ballots import majority
+from geo_diloco.runtime.storage.people import HiddenStore
 from geo_diloco.runtime.wire.credentials import INVITE_MACHINES_MAX, NAME_CHARACTERS_MAX, ROLES, issue_grant, token_key
 from geo_diloco.runtime.wire.releases import FIRST_VERSION, MADE_PRIVATE, is_before
 from geo_diloco.tools.admin.access.folder import OwnerFolder, owner_folder
@@ -91,6 +92,7 @@ def access(
             "generation": policy.generation,
             "invites": [asdict(each) | {"state": each.state(policy)} for each in owner.invites],
             "revoked_peers": list(policy.revoked_peers),
+            "hidden_names": sorted(HiddenStore(run_dir, run=owner.run.run, owner=owner.manifest.founder).ids),
             "kept": [asdict(each) for each in policy.kept if not policy.revokes(each.peer, each.invite)],
         }
 

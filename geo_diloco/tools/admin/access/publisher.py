@@ -37,6 +37,7 @@ Delivery = Literal["durable", "sent", "saved"]
 class PolicyPublisher:
     def __init__(self, owner: OwnerFolder, finder: VerifyingFinder) -> None:
         self.owner, self._finder = owner, finder
+        self.session = finder.session
         self._access = AccessControl(owner.manifest, owner.store, Principal(owner.run.run, owner.run.identity))
         self.servers: list[LocatedPeer] = []
         """The peers that proved their right to serve at the last refresh."""

@@ -75,13 +75,13 @@ def test_shutdown_order(tmp_path: Path, kind: str, expected: list[str]) -> None:
             session = SimpleNamespace(connector=SimpleNamespace(relays=SimpleNamespace()))
             transfers = SimpleNamespace(session=session, close=None)
             join = SimpleNamespace(transfers=transfers, book=None, directory=directory)
-            node = OutboundNode(ctx, join, TrainingControl(), None)
+            node = OutboundNode(ctx, join, TrainingControl(), None, credit=None)
         node._ready_to_leave.set()
         node.transfers = SimpleNamespace(close=step("transfers", then=node.transfers.close))
         node.driver.close = step("driver", 20, node.driver.close)
         node.keeper.save_last = step("snapshot")
         node.status = lambda: steps.append("summary") or {}
-        node._endpoints = SimpleNamespace(stop=step("server", 40), has_begun=True)
+        node._endpoints = SimpleNamespace(stop=step("server", 40), has_begun=True, credit=AsyncMock())
         node._evaluation = SimpleNamespace(close=lambda: steps.append("evaluation"))
         ctx.close = step("storage", then=ctx.close)
         await node.leave()
@@ -122,6 +122,7 @@ def test_a_failed_start_keeps_no_tensors(tmp_path: Path, monkeypatch: pytest.Mon
 
     monkeypatch.setattr(outbound, "catch_up", catch_up)
     join = SimpleNamespace(
+        invite=SimpleNamespace(run=MANIFEST.run_id(), grant=None),
         log=EventLog(),
         run_dir=RunDir(tmp_path),
         identity=Identity.generate(),

@@ -61,13 +61,15 @@ def crowded_ledger(learners, fragments=1):
 
 def test_a_base_that_is_too_large_keeps_only_the_last_merged_work(monkeypatch):
     ledger = crowded_ledger(50)
-    whole, signed = compaction.export_base(ledger, 8, FOUNDER)
+    stored = compaction.export_base(ledger, 8, FOUNDER)
+    whole, signed = stored.base, stored.signed
     assert whole == base_of(ledger, staleness_max=8) and len(whole.consumed) == 8 * 50
 
     monkeypatch.setitem(wire._BYTES_MAX, "base", len(signed.body) - 1)
     with pytest.raises(LocalProtocolError):
         seal_base(whole, FOUNDER)
-    reduced, signed = compaction.export_base(ledger, 8, FOUNDER)
+    stored = compaction.export_base(ledger, 8, FOUNDER)
+    reduced, signed = stored.base, stored.signed
     assert open_base(signed, RUN) == reduced
     loaded, last = ledger_from(reduced, gain_max=0.0, only=None), (0, f"{8:064x}")
     assert loaded.merged_until == ledger.merged_until and loaded.consumed == {last: ledger.consumed[last]}

@@ -30,6 +30,7 @@ from tests.support.runtime.guarded_server import JSON_BODIES, OWNER, PRIVATE, Si
 
 OLD_PRIVATE = replace(PRIVATE, tls=False, token_key="")
 OPEN = replace(PRIVATE, admission="open")
+SERVERS_ONLY = ("/v1/relays", "/v1/places", "/v1/people")
 each_route = pytest.mark.parametrize("route", ROUTES, ids=lambda route: f"{route.method} {route.path}")
 
 
@@ -61,7 +62,7 @@ def test_private_route(tmp_path: Path, route: RouteRule, manifest: RunManifest) 
     promoted = replace(viewer.credential, grant=replace(viewer.credential.grant, role="standby"))
     site.publish(revoked_peers=(by_peer.identity.peer_id,), revoked_invites=(by_invite.credential.key,))
     is_contribution = route.method == "PUT" or (route.path in JSON_BODIES and route.method == "POST")
-    has_secrets = route.path in ("/v1/relays", "/v1/places")
+    has_secrets = route.path in SERVERS_ONLY
     cases = {
         "owner": (Principal(site.run, OWNER), "ok"),
         "token": (site.holder(), "ok"),
@@ -101,7 +102,7 @@ def test_open_route(tmp_path: Path, route: RouteRule) -> None:
     site = Site(tmp_path, OPEN)
 
     async def scenario() -> None:
-        assert await site.ask(route) == ("401" if route.path in ("/v1/relays", "/v1/places") else "ok")
+        assert await site.ask(route) == ("401" if route.path in SERVERS_ONLY else "ok")
         assert await site.ask(route, plain=True) == ("ok" if route.is_public else "tls-required")
         expired = await site.sign(route, site.guest("learner", expires=1))
         assert await site.ask(route, expired) == ("ok" if route.is_public else "expired")

@@ -1,7 +1,8 @@
 """Extend a stopped founder's run by signed commits, through the real core, stores and compaction.
 
-The weights do not change, and each update is 1 kB of random bytes that the last snapshot makes unnecessary. A commit
-has four participants, of which one changes every 30 commits. Every tenth commit is followed by a held-out record.
+The weights do not change, and each update is 1 kB of random bytes that the last snapshot makes unnecessary. By
+default, a commit has four participants, of which one changes every 30 commits. Every tenth commit is followed by a
+held-out record.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import os
 import typing
+from collections.abc import Callable
 from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
@@ -19,10 +21,12 @@ from geo_diloco.node import Founder
 from geo_diloco.node.context import NodeContext
 from geo_diloco.node.roles import base
 from geo_diloco.node.services.compaction import Compactor
+from geo_diloco.node.services.credit import CreditService
 from geo_diloco.node.services.snapshots import SnapshotKeeper
 from geo_diloco.node.startup.found import resume_founder
 from geo_diloco.numerics.fragments import bytes_from_vector
 from geo_diloco.planning.recipes.presets import demo_manifest
+from geo_diloco.protocol.chain.ledger import Ledger
 from geo_diloco.protocol.effects import Effect, Note, Prune
 from geo_diloco.protocol.events import Applied, BaseLoaded, ChainLoaded, EntryArrived, EntryStored, StopRequested
 from geo_diloco.protocol.identity import HelloInfo, LocalPeer
@@ -32,6 +36,13 @@ from geo_diloco.runtime.driver import Driver
 from geo_diloco.runtime.wire.signed import seal_entry
 from geo_diloco.sim.protocol.disk import fake_digest
 from geo_diloco.tape import Boot, TapeWriter
+
+Fleet = Callable[[Ledger, CreditService], dict[PeerId, int]]
+"""Returns the tokens of each participant of the ledger's next commit. It may claim machines at the service."""
+
+
+def four_learners(ledger: Ledger, credit: CreditService) -> dict[PeerId, int]:
+    return {PeerId(fake_digest("volunteer", ledger.num_commits // 30 + index)): 100 for index in range(4)}
 
 
 def found_run(root: Path, model: ModelSpec) -> None:
@@ -50,12 +61,12 @@ def found_run(root: Path, model: ModelSpec) -> None:
     Founder(manifest, PeerConfig(run_dir=root, port=0)).close()
 
 
-def extend_history(root: Path, commits: int, *, with_tape: bool = False) -> None:
+def extend_history(root: Path, commits: int, *, with_tape: bool = False, fleet: Fleet = four_learners) -> None:
     """Append commits. `with_tape` fills the tape and log at about a real founder's rate; that tape cannot replay."""
     ctx = resume_founder(root, PeerConfig(run_dir=root), quiet=True)
 
     async def extend() -> None:
-        writer = HistoryWriter(ctx)
+        writer = HistoryWriter(ctx, fleet)
         try:
             with closing(TapeWriter(ctx.run_dir.tape, writer.boot)) as tape:
                 await writer.extend(commits, tape if with_tape else None)
@@ -71,9 +82,11 @@ def extend_history(root: Path, commits: int, *, with_tape: bool = False) -> None
 
 
 class HistoryWriter:
-    def __init__(self, ctx: NodeContext) -> None:
+    def __init__(self, ctx: NodeContext, fleet: Fleet = four_learners) -> None:
         assert ctx.loaded is not None
         self.ctx = ctx
+        self._fleet = fleet
+        self._credit = CreditService(ctx, lambda: self.ledger)
         self.boot = Boot(
             peer=ctx.identity.peer_id,
             boot=BootId("0" * 16),
@@ -101,6 +114,7 @@ class HistoryWriter:
             commit = self._commit()
             await self._append(commit)
             self.driver.feed(Applied(commit.fragment, commit.version, commit.state_digest))
+            await self._credit.save()
             if count % 10 == 9:
                 await self._append(Record(header=self._header(), measured_seq=ledger.seq, heldout_loss=5.0))
             if tape is not None:
@@ -123,7 +137,7 @@ class HistoryWriter:
         ctx, count = self.ctx, self.ledger.num_commits
         p = FragmentId(count % ctx.layout.num_fragments)
         head = self.ledger.heads[p]
-        peers = sorted(PeerId(fake_digest("volunteer", count // 30 + index)) for index in range(4))
+        peers = self._fleet(self.ledger, self._credit)
         participants = tuple(
             Participant(
                 peer=peer,
@@ -132,13 +146,13 @@ class HistoryWriter:
                 first_step=count,
                 last_step=count + 1,
                 steps=1,
-                tokens=100,
-                tokens_unmerged=100,
+                tokens=tokens,
+                tokens_unmerged=tokens,
                 contribution=BlobRef(fake_digest("contribution", peer, count), 50),
                 weight=1.0,
                 norm=1.0,
             )
-            for peer in peers
+            for peer, tokens in sorted(peers.items())
         )
         return Commit(
             header=self._header(),
@@ -158,7 +172,7 @@ class HistoryWriter:
             close_reason=Why.ALL_DELIVERED(len(peers)),
             rbar=1.0,
             rho=None,
-            tokens_total=self.ledger.tokens_total(p, 400),
+            tokens_total=self.ledger.tokens_total(p, sum(peers.values())),
             progress=0.0,
         )
 
