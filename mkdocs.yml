@@ -62,6 +62,7 @@ nav:
       - guides/data.md
       - guides/groups.md
       - guides/volunteering.md
+      - guides/credit.md
       - guides/exporting.md
   - Train across sites:
       - guides/pretraining.md

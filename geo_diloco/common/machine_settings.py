@@ -125,7 +125,9 @@ class MachineSettings(_Model):
         scope="learner",
     )
     name: str = _general(
-        "", "What the run's owner sees this machine as. A group keeps the first. [default: its host name]", scope="both"
+        "",
+        "This machine's name, and yours in the run's credit. A group keeps the first. [default: its host name]",
+        scope="both",
     )
     threads: int = _general(
         0,

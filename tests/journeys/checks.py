@@ -149,6 +149,7 @@ def status_is_true(run, status, export):
     assert run.budget <= status["tokens_total"] <= run.trained()
     assert export.facts["final"] == (export.facts["commit"] == len(commits))
     assert export.facts["final"] or run.journey.output.snapshot
+    assert sum(each["tokens"] for each in status["credit"]["leaders"]) == status["tokens_total"]
     if run.journey.network.is_group:
         _members_are_credited(run, status)
         return
