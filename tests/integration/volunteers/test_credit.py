@@ -58,12 +58,13 @@ class Community:
         self.launch(name, "join", self.invite, "--run-dir", self.root / name, *flags, **options)
 
     def train(self, name, *flags, **options):
-        """Start a learner, and return its row once some of its work is merged."""
+        """Start a learner, and return its row once it is claimed and some of its work is merged."""
         known = {each["peer"] for each in self.status()["learners"]}
         self.join(name, "--threads", 1, "--device", "cpu", "--pace", 50, *flags, **options)
 
         def merged():
-            return next((each for each in self.status()["learners"] if each["peer"] not in known and each["rounds"]), 0)
+            new = [each for each in self.status()["learners"] if each["peer"] not in known and each["rounds"]]
+            return next((each for each in new if not each["peer"].startswith(each["person"])), None)
 
         return self.peers.wait(merged, f"work of {name}")
 
@@ -103,7 +104,8 @@ def test_credit_belongs_to_a_person_and_lasts(tmp_path):
         farewell = re.search(r"in total: ([\d,]+) tokens merged .* from 3 machines, rank 1 of 1", peers.log("docker"))
         waiting = re.search(r"and ([\d,]+) more may", peers.log("docker"))
         told = [int(each[1].replace(",", "")) for each in (farewell, waiting) if each]
-        assert told[0] <= run.status()["tokens_total"] <= sum(told) + 1
+        merged = peers.wait(lambda: (total := run.status()["tokens_total"]) >= told[0] and total, "the told tokens")
+        assert merged <= sum(told) + 1
 
         impostor = run.train("impostor", "--name", NAME, user="eve")["person"]
         nameless = run.train("nameless", user="ben")["person"]
@@ -143,12 +145,13 @@ def test_credit_belongs_to_a_person_and_lasts(tmp_path):
         restored = tmp_path / "restored"
         run.command("restore", backup, "--key", founder / "key.pem", "--run-dir", restored)
         assert run.exported(restored, "restored-model") == rows
-        run.launch("restored", "extend", restored, "--set", "commits=1000000")
+        run.launch("restored", "extend", restored, "--set", "commits=1000000", GEO_DILOCO_PORT="0")
         peers.wait(lambda: peers.syncer()[1].get("finished") is False, "the extension")
         run.invite = restored / "invite.txt"
         run.train("later", user="ann")
         run.command("access", restored, "--show-name", NAME)
-        assert leaders(run.status()) == {ann: (NAME, 4), impostor: (NAME, 1), nameless: ("", 1)}
+        shown = {ann: (NAME, 4), impostor: (NAME, 1), nameless: ("", 1)}
+        peers.wait(lambda: leaders(run.status()) == shown, "a status with both names")
 
 
 def test_status_answers_while_join_downloads(tmp_path):
