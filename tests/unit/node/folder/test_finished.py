@@ -16,6 +16,7 @@ from geo_diloco.node.folder.registry import register_folder
 from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.node.startup import join
 from geo_diloco.node.startup.repair import open_chain
+from geo_diloco.runtime.discovery.contacts import Contacts, write_contacts
 from geo_diloco.runtime.discovery.dht import Directory
 from geo_diloco.tools.admin import status as asking
 from tests.support.node.finished_folder import LOCAL, RUN, folder
@@ -64,6 +65,9 @@ def test_with_the_invite_the_run_is_found_among_this_users_state_and_the_folder_
 
 def test_a_run_that_no_folder_knows_the_end_of_is_looked_for(tmp_path: Path) -> None:
     going_on = folder(tmp_path / "learner", finished=False)
+    with pytest.raises(DirectoryError, match="knows no address of the run; ask with the run's invite"):
+        asking.folder_status(going_on)
+    write_contacts(RunDir(going_on).contacts, Contacts(maddrs=(f"/ip4/127.0.0.1/tcp/1/p2p/Qm{'a' * 44}",)))
     with pytest.raises(DirectoryError, match="the directory is asked"):
         asking.folder_status(going_on)
     with pytest.raises(DirectoryError, match=r"learner has no record that the run finished"):
