@@ -9,7 +9,7 @@
     │   │   └── ConsentError       GD-108  data that the user has not allowed a manifest to read
     │   ├── ModelError             GD-105  a model that can't be built or has no trainable parameters
     │   ├── RunDirError            GD-106  a run directory that is missing, in use or damaged
-    │   ├── BackupError            GD-109  a backup location that can't be used or restored from
+    │   ├── BackupError            GD-109  a backup or public location that can't be used or restored from
     │   └── ResourceError          GD-107  too little memory or disk for the run
     │       └── DiskShortageError  GD-107  too little disk
     ├── DirectoryError             GD-201  the DHT can't be started or reached (exit 3)
@@ -131,7 +131,7 @@ class ConsentError(DataError):
 
 
 class BackupError(UserError):
-    """A backup location that can't be used or restored from."""
+    """A backup or public location that can't be used or restored from."""
 
     code = "GD-109"
 

@@ -18,6 +18,7 @@ from transformers import AutoModelForCausalLM
 from benchmarks.volunteers import history
 from benchmarks.volunteers.job import TinyJob
 from benchmarks.volunteers.outcomes import VisitOutcome, read_outcomes
+from benchmarks.volunteers.traffic import traffic_figures
 from benchmarks.volunteers.worth import losses_alone, worth_of
 
 RESULTS = Path(__file__).with_name("results.jsonl")
@@ -37,7 +38,9 @@ healthy since the first merge: {healthy_percent}% of the time; seconds by state:
 progress fell: {progress_fell}
 changes of the plan: {plan_changes}; {plan}
 volunteers told to rest: {rested}
-setbacks on the card: {setbacks}"""
+setbacks on the card: {setbacks}
+with a bucket: {is_published}; the servers sent {server_megabytes} MB in all, and in blobs {blob_megabytes}
+copies that they sent of each blob: {copies}"""
 
 
 def merge_figures(outcomes: list[VisitOutcome]) -> dict[str, Any]:
@@ -104,6 +107,9 @@ def report(root: Path, results: Path) -> None:
         "began_at": record["began_at"],
         "load": record["load"],
         "job": job.digest,
+        "is_published": record["is_published"],
+        "server_megabytes": record["server_megabytes"],
+        **traffic_figures(root),
         **worth_figures(job, outcomes),
         **merge_figures(outcomes),
         **history.plan_figures(statuses),

@@ -14,11 +14,12 @@ import sys
 import threading
 import time
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
 from pathlib import Path
 
 from benchmarks.support.namespace_links import device_bytes
 from benchmarks.support.namespaces import Namespaces, enter_namespace
+from benchmarks.volunteers.traffic import record_sending
 from geo_diloco.common.machine_settings import UNSUPERVISED_VARIABLE
 
 PRELOADED = [
@@ -135,11 +136,22 @@ class Machines:
     def serving_flags(self, machine: str) -> tuple[str, ...]:
         return self._network.flags(self._hosts[machine])
 
+    def address(self, machine: str) -> str:
+        return self._network.address(self._hosts[machine])
+
+    def inside(self, machine: str) -> AbstractContextManager[None]:
+        """Run the current thread, and the processes that it starts, on the machine."""
+        return self._network.inside(self._hosts[machine])
+
     def cut_off(self, machine: str) -> None:
         self._network.cut([self._hosts[machine]], self._hosts.values())
 
+    def sent_bytes(self, machine: str) -> int:
+        with self.inside(machine):
+            return device_bytes(threading.get_native_id())[0]
+
     def received_bytes(self, machine: str) -> int:
-        with self._network.inside(self._hosts[machine]):
+        with self.inside(machine):
             return device_bytes(threading.get_native_id())[1]
 
 
@@ -160,5 +172,7 @@ def _become(root: Path, machine: str, namespace: str, terminal: str, words: Sequ
     os.chdir(root)
     os.environ["XDG_STATE_HOME"] = str(root / "state" / machine)
     os.environ[UNSUPERVISED_VARIABLE] = "1"  # a child would repeat the imports that this fork is spared
+    if words[0] == "start" or "--no-train" in words:
+        record_sending(root)
     sys.argv = ["geo-diloco", *words]
     runpy.run_module("geo_diloco", run_name="__main__")

@@ -1,6 +1,6 @@
 """Pretrain in an open run whose volunteers come and go, and print its figures. Needs root, and about 17 minutes.
 
-    python -m benchmarks.volunteers.run FOLDER
+    python -m benchmarks.volunteers.run FOLDER [--publish]
 
 FOLDER keeps the consoles, every status and the export, from which `benchmarks.volunteers.figures` can compute the
 figures again. README.md has the method.
@@ -15,7 +15,8 @@ import os
 import signal
 import sys
 import time
-from contextlib import closing
+from collections.abc import Sequence
+from contextlib import closing, nullcontext
 from pathlib import Path
 from statistics import median
 from typing import Any
@@ -24,6 +25,7 @@ from benchmarks.volunteers.figures import RESULTS, report
 from benchmarks.volunteers.history import EXPORT, RECORD
 from benchmarks.volunteers.job import TinyJob
 from benchmarks.volunteers.machines import POLL_S, Command, Machines
+from benchmarks.volunteers.publishing import BUCKET_MACHINE, FailingBucket, failing_bucket
 from benchmarks.volunteers.timetable import OPEN_RUN, Timetable, Visit
 
 SERVERS = ("bootstrap", "founder", "standby")
@@ -71,19 +73,19 @@ class Volunteer:
         self._join.send(signal.SIGINT if self._visit.end == "ctrl-c" else signal.SIGKILL)
 
 
-def open_run(machines: Machines, job: TinyJob) -> Command:
+def open_run(machines: Machines, job: TinyJob, publishing: Sequence[str]) -> Command:
     """Start the servers, and return the command that records the run's status. It exits when the run is finished."""
     machines.start("founder", "init", "init", "run.toml", *job.init_flags, *EXPECTED_FLEET).wait_for_success()
     bootstrap = machines.start("bootstrap", "bootstrap", "bootstrap", *machines.serving_flags("bootstrap"))
     flags = ["--run-dir", "founder", "--threads", 1, *machines.serving_flags("founder"), "--dht-port", 31341]
     flags += ["--bootstrap", bootstrap.wait_for(r"(?<=--bootstrap )\S+"), "--dashboard"]
-    machines.start("founder", "founder", "start", "run.toml", *flags).wait_for("Ctrl-C")
+    machines.start("founder", "founder", "start", "run.toml", *flags, *publishing).wait_for("Ctrl-C")
     flags = ["--no-train", "--threads", 1, *machines.serving_flags("standby")]
-    machines.start("standby", "standby", "join", "founder/invite.txt", *flags)
+    machines.start("standby", "standby", "join", "founder/invite.txt", *flags, *publishing)
     return machines.start("founder", "status", "status", "founder", "--watch", "--json")
 
 
-def follow(machines: Machines, timetable: Timetable, watch: Command) -> dict[str, Any]:
+def follow(machines: Machines, timetable: Timetable, watch: Command, bucket: FailingBucket | None) -> dict[str, Any]:
     """Let the volunteers come and go until all are gone, and return the record of their visits."""
     began_at = time.time() + SETTLE_S
     ended_at = math.inf
@@ -95,6 +97,8 @@ def follow(machines: Machines, timetable: Timetable, watch: Command) -> dict[str
         time.sleep(POLL_S)
         seconds = time.time() - began_at
         loads.append(os.getloadavg()[0])
+        if bucket is not None:
+            bucket.advance(seconds)
         if watch.has_ended():
             watch.wait_for_success()
             ended_at = min(ended_at, time.time())
@@ -111,16 +115,22 @@ def follow(machines: Machines, timetable: Timetable, watch: Command) -> dict[str
     return {
         "began_at": round(began_at),
         "load": round(median(loads), 1),
+        "is_published": bucket is not None,
+        "server_megabytes": round(sum(map(machines.sent_bytes, ("founder", "standby"))) / 1e6, 1),
         "visits": [each.record for each in volunteers],
     }
 
 
-def train(root: Path, timetable: Timetable) -> None:
+def train(root: Path, timetable: Timetable, *, publishes: bool = False) -> None:
     job = TinyJob(root)
     job.write()
-    with closing(Machines(root, [*SERVERS, *(each.machine for each in timetable.visits)])) as machines:
-        watch = open_run(machines, job)
-        (root / RECORD).write_text(json.dumps(follow(machines, timetable, watch)))
+    names = [*SERVERS, *(each.machine for each in timetable.visits), BUCKET_MACHINE]
+    with (
+        closing(Machines(root, names)) as machines,
+        failing_bucket(root, machines) if publishes else nullcontext() as bucket,
+    ):
+        watch = open_run(machines, job, bucket.flags if bucket else ())
+        (root / RECORD).write_text(json.dumps(follow(machines, timetable, watch, bucket)))
         watch.wait_for_success()
         machines.start("founder", "last-status", "status", "founder").wait_for_success()
         machines.start("founder", "export", "export", "founder", "--to", EXPORT).wait_for_success()
@@ -130,12 +140,13 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("folder", type=Path)
     parser.add_argument("--results", type=Path, default=RESULTS)
+    parser.add_argument("--publish", action="store_true", help="use a bucket; needs SeaweedFS and nginx")
     options = parser.parse_args()
     root = options.folder.absolute()
     if (root / "logs").exists():
         parser.error(f"{root} already holds a run; name a new folder")
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # so that the machines' commands are ended too
-    train(root, OPEN_RUN)
+    train(root, OPEN_RUN, publishes=options.publish)
     report(root, options.results)
 
 

@@ -16,8 +16,11 @@ from geo_diloco.planning.recipes.capacity import (
     ALONE_SECONDS_MAX,
     MEASURED_LEARNERS_MAX,
     SERVER_CORES,
+    STAY_S,
     STUDIED_INTERVAL_MAX,
     ServerPlan,
+    churn_traffic,
+    join_bytes,
 )
 from geo_diloco.planning.recipes.recipe import Recipe
 from geo_diloco.planning.rules.fine_tunes import FineTune
@@ -41,6 +44,7 @@ SITE_MBIT = 1000
 """The links that estimates assume unless flags describe them."""
 _FLEET_SIZES = (1, 2, 4, 8)
 _HOUR_S = 3600
+_DAY_S = 24 * _HOUR_S
 _SHORTFALL_MIN = 1.05
 _STEP_FACTOR_MAX = 64
 """Steps that are longer by more than this factor are not suggested."""
@@ -97,7 +101,7 @@ def _estimate(recipe: Recipe, step_seconds: float, links: FleetLinks) -> _Estima
     return _Estimate(
         seconds=steps * job.step_s + closing_s(job, links, schedule),
         merges=shape.steps / shape.widening / schedule.interval_steps,
-        relayed_bytes=links.learners * sweeps * (up_bytes + down_bytes),
+        relayed_bytes=links.learners * (sweeps * (up_bytes + down_bytes) + join_bytes(recipe, is_at_start=True)),
         token_factor=shape.token_factor,
         worth=worth_of(rules, plan, size, learners=links.learners, num_elements=recipe.parameters),
         interval_steps=schedule.interval_steps,
@@ -212,6 +216,29 @@ def _rate_lines(recipe: Recipe, seconds: float, links: FleetLinks, learners: int
         f"relay: if the run uses one, it sends {_rate(relayed)}: about {hourly} an hour, and "
         f"{size_text(round(fleet.relayed_bytes))} in the whole run.",
         "  On slower links, or under the relay's limit (`bootstrap --max-up`), the run merges less often.",
+        *(_churn_lines(recipe, seconds, fleet) if recipe.learners > 1 and fleet.seconds > STAY_S else ()),
+    ]
+
+
+def _churn_lines(recipe: Recipe, step_seconds: float, fleet: _Estimate) -> list[str]:
+    """State what volunteers who come and go cost, with and without a public location."""
+    sweep_s = fleet.interval_steps * step_seconds
+    update_bytes = fleet.down_mbit * 1e6 / 8 * sweep_s
+    traffic = churn_traffic(recipe, update_bytes=update_bytes, sweep_s=sweep_s, step_seconds=step_seconds)
+
+    def daily(bytes_per_s: float) -> str:
+        return size_text(round(bytes_per_s * _DAY_S))
+
+    def amounts(bytes_per_s: float) -> str:
+        return f"{_rate(8 * bytes_per_s / 1e6)}, or {size_text(round(bytes_per_s * fleet.seconds))} in the whole run"
+
+    corpus = f", {daily(traffic.corpus)} of the corpus" if traffic.corpus else ""
+    return [
+        f"volunteers: if each stays for {STAY_S // _HOUR_S} hours, {recipe.learners * _DAY_S // STAY_S:,} join in a "
+        f"day. The servers then send {daily(traffic.joins)} a day to newcomers{corpus} and {daily(traffic.updates)} of "
+        "updates.",
+        f"  Together that is {amounts(traffic.total)}, and the link of each server needs its part.",
+        f"  With `start --publish`, a bucket sends it instead, and the servers only {amounts(traffic.published)}.",
     ]
 
 
@@ -232,6 +259,11 @@ def fleet_lines(plan: ServerPlan, start: ServerPlan) -> list[str]:
     ]
     if math.isinf(plan.link_mbit):
         lines.append(f"A server needs a link of {_link_flag(plan)}. If yours is slower, set --syncer-link.")
+    elif plan.fits() and (needed := plan.servers_with_churn()) > plan.servers:
+        lines.append(
+            f"warning: that is for learners that stay. Volunteers who come and go need `start --publish`, or the links "
+            f"of {needed} such servers."
+        )
     if not plan.fits():
         lines += _remedy_lines(plan)
     elif (unchanged := start.with_fewest_servers()).fits() and unchanged.servers > plan.servers:

@@ -94,8 +94,9 @@ options.add_flags(join, settings=list(SETTINGS))
 def _check_flags(flags: dict[str, object], settings: PeerConfig, no_train: bool) -> None:
     if flags["keep_contributions"] and not settings.can_serve:
         raise ConfigError("--keep-contributions: only applies to a peer that can be syncer; give --announce or --relay")
-    if flags["backup"] and settings.backup and not settings.can_serve:
-        raise ConfigError("--backup: only applies to a peer that can be syncer; give --announce or --relay")
+    for name in ("backup", "publish"):
+        if flags[name] and getattr(settings, name) and not settings.can_serve:
+            raise ConfigError(f"--{name}: only applies to a peer that can be syncer; give --announce or --relay")
     if flags["pace_ms"] and no_train:
         raise ConfigError(f"--pace {settings.pace_ms}: only a peer that trains has inner steps; leave out --no-train")
     if no_train and (flags["hours"] or flags["when_idle"] or flags["pause_on_battery"]):

@@ -295,6 +295,20 @@ class MachineSettings(_Model):
         scope="both",
         stored=True,
     )
+    publish: str = _bandwidth(
+        "",
+        "While syncer, put the downloads and a public page in this bucket (s3://BUCKET/PATH) or web server's folder.",
+        commands=("start",),
+        stored=True,
+        metavar="URL",
+    )
+    public_url: str = _bandwidth(
+        "",
+        "Where anybody can read the files of --publish, such as https://HOST/PATH. [default: the invite's]",
+        commands=("start",),
+        stored=True,
+        metavar="URL",
+    )
 
     metrics: str = _monitoring(
         "",

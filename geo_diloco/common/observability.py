@@ -198,7 +198,7 @@ def one_line(error: BaseException) -> str:
 def size_text(num_bytes: int, digits: int = 3) -> str:
     """Format a number of bytes with `digits` significant digits, such as "1.50 GB"."""
     rounded = float(f"{num_bytes:.{digits}g}")
-    for unit, factor in (("GB", 1e9), ("MB", 1e6), ("kB", 1e3)):
+    for unit, factor in (("TB", 1e12), ("GB", 1e9), ("MB", 1e6), ("kB", 1e3)):
         if (value := rounded / factor) >= 1:
             return f"{value:,.{max(0, digits - len(str(int(value))))}f} {unit}"
     return f"{num_bytes} bytes"

@@ -22,6 +22,7 @@ from aiohttp.client_proto import ResponseHandler
 from yarl import URL
 
 _REPLY_BYTES_MAX = 16 << 10
+_NAT64 = ipaddress.ip_network("64:ff9b::/96")
 
 
 class ConnectError(aiohttp.ClientError):
@@ -65,6 +66,18 @@ class Proxy:
         if status >= 500:
             return ProxyTargetError(f"{self} can't reach {target} (HTTP {status})", f"check that it is up, or {direct}")
         return ProxyError(f"{self} refused {target} (HTTP {status})", f"have CONNECT allowed to that port, or {direct}")
+
+
+def is_public(address: str) -> bool:
+    """Whether an IP address, and any IPv4 address embedded in it, is a public unicast address."""
+    ip = ipaddress.ip_address(address)
+    if isinstance(ip, ipaddress.IPv6Address):
+        embedded = ipaddress.IPv4Address(ip.packed[-4:]) if ip in _NAT64 else ip.ipv4_mapped or ip.sixtofour
+        if embedded is not None:
+            return is_public(str(embedded))
+        if ip.is_site_local:
+            return False
+    return ip.is_global and not ip.is_multicast and not ip.is_reserved
 
 
 def proxy_for(url: str | URL, *, is_peer: bool = False) -> Proxy | None:

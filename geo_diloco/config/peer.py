@@ -17,6 +17,7 @@ from platformdirs import user_state_path
 from pydantic import BeforeValidator, ConfigDict, Field, ValidationError, ValidationInfo, create_model, field_validator
 
 from geo_diloco.common.machine_settings import NO_HOST, SETTING_TYPES, SETTINGS, MachineSettings, Unit, flag_of
+from geo_diloco.common.public_url import PUBLIC_URL_FORM, is_public_url
 from geo_diloco.common.relay_address import RELAY_FORM, RELAYS_MAX, parse_relays, relays_text
 from geo_diloco.config.hours import HOURS_FORM, Hours
 from geo_diloco.config.listen import LISTEN_FORM, split_listen
@@ -109,6 +110,8 @@ _SYNTAX: dict[str, Any] = {
         description='"auto", "cpu", "cuda", "cuda:N", "xpu", "xpu:N" or "mps"',
     ),
     "backup": Field(description="a folder or an fsspec URL such as s3://BUCKET/PATH, or none"),
+    "publish": Field(description="a folder or an fsspec URL such as s3://BUCKET/PATH, or none"),
+    "public_url": Field(description=f"{PUBLIC_URL_FORM}, or {NO_LIMIT}"),
     "hours": Field(max_length=1000, description=HOURS_FORM),
     "metrics": Field(description=f"{LISTEN_FORM}, or {NO_LIMIT}"),
 }
@@ -191,10 +194,10 @@ class PeerConfig(_Fields):
             raise ValueError("the home folder that ~ refers to is unknown")
         return expanded
 
-    @field_validator("backup", mode="before")
+    @field_validator("backup", "publish", mode="before")
     @classmethod
-    def _normalize_backup(cls, value: object) -> object:
-        """Make a local backup path absolute, and reject a URL that may contain a secret.
+    def _normalize_location(cls, value: object, info: ValidationInfo) -> object:
+        """Make a local path absolute, and reject a URL that may contain a secret.
 
         Both are needed because the location is logged, and saved for use after a restart.
         """
@@ -207,11 +210,19 @@ class PeerConfig(_Fields):
             return os.path.abspath(os.path.expanduser(url.removeprefix("file://")))
         if re.search(r"://[^/@]*:[^@]*@|[?&](?!(endpoint_override|region|scheme)=)[^=]*=", url):
             raise ConfigError(  # a ValueError would be reported with the value
-                "backup: the URL may hold no password, and no options but endpoint_override, region and scheme; "
-                "put credentials in the environment or in fsspec's configuration"
+                f"{info.field_name}: the URL may hold no password, and no options but endpoint_override, region and "
+                "scheme; put credentials in the environment or in fsspec's configuration"
             )
         if "://" not in url:
             raise ValueError("the URL lacks :// after its scheme")
+        return url
+
+    @field_validator("public_url", mode="after")
+    @classmethod
+    def _check_public_url(cls, url: str) -> str:
+        url = "" if url == NO_LIMIT else url.strip().removesuffix("/index.html").rstrip("/")
+        if url and not is_public_url(url):  # a ValueError would be reported with the value, and so with any password
+            raise ConfigError(f"--public-url: expected {PUBLIC_URL_FORM}")
         return url
 
     @field_validator("backup_every", mode="after")

@@ -148,7 +148,8 @@ class MemberStandby:
         process = self._process
         assert process is not None
         folder = self._membership.standby_folder(announced.run)
-        unset = dict.fromkeys((*LIMITS, "quota", "backup"), "none")  # its folder remembers those of an earlier `join`
+        remembered = (*LIMITS, "quota", "backup", "publish", "public_url")  # its folder has those of an earlier `join`
+        unset = dict.fromkeys(remembered, "none")
         settings = unset | standby_settings(config)
         if not config.can_serve:
             settings["relay"] = self._relays = announced.relays or announced.relay

@@ -92,6 +92,7 @@ REMEDIES = {
     "standby_slow": "Give it a faster link or more cores, or restart it with --no-mirror so that it only stands by.",
     "bootstraps_silent": "Check that peer's connection. Then restart a bootstrap, or give new peers --contact "
     "HOST:PORT of the syncer.",
+    "publishing_failed": "The syncer's log says why. Check the bucket, its credentials, and --public-url.",
     "backup_overdue": "Check the syncer's log, and the space and credentials of the backup location.",
 }
 
@@ -182,6 +183,9 @@ def _run_problems(status: RunStatus) -> Iterator[Problem]:
         yield problem("bootstraps_silent", "degraded", "No bootstrap answers, so new peers may not find the run.")
     if (backup := status.backup) and backup.pending_s > 3 * backup.every_s + 600:
         yield problem("backup_overdue", "degraded", f"No backup has succeeded for {duration_text(backup.pending_s)}.")
+    if status.publishing and status.publishing.problem:
+        cause = f"The servers carry all downloads, because the public location fails: {status.publishing.problem}."
+        yield problem("publishing_failed", "degraded", cause)
     if names := ", ".join(peer[:8] for peer in peers_too_old(status)[:4]):
         cause = f"Peers {names} are too old to use a relay, so they could not follow a failover to a relayed standby."
         yield problem("relay_unsupported", "degraded", cause)

@@ -101,6 +101,11 @@ class NodeContext:
         """Whether this peer may download the state in place of the entries and updates that it has missed."""
         return self.trains and not (self.manifest.sync.lockstep or keeps_history(self.config))
 
+    @property
+    def public_url(self) -> str:
+        """Where the run's published files can be read, as far as this peer knows, or ""."""
+        return self.config.public_url or (self.invite.public_url if self.invite else "")
+
     @cached_property
     def assets(self) -> AssetStore:
         return AssetStore(self.run_dir.assets)

@@ -28,6 +28,7 @@ from geo_diloco.node.handlers.policy import access_status
 from geo_diloco.node.handlers.reconnect import Reconnector
 from geo_diloco.node.handlers.rollback import RollbackHandler
 from geo_diloco.node.handlers.syncer import SyncerHandler
+from geo_diloco.node.publishing.publisher import Publisher
 from geo_diloco.node.search import try_peer
 from geo_diloco.node.services.activity import ActivityMeter
 from geo_diloco.node.services.admission import AdmissionKeeper
@@ -88,6 +89,7 @@ class ServedNode(Protocol):
     progress: ProgressLogger
     backups: BackupScheduler | None
     admission: AdmissionKeeper
+    publisher: Publisher | None
 
 
 class AdminHandler:
@@ -172,6 +174,7 @@ class Endpoints:
             access=ctx.access,
             kept_free=8 * sum(ctx.layout.num_elements),  # a snapshot: weights and momentum in float32
         )
+        self._server.is_published = bool(ctx.public_url)
         self._server.versions.feature = self._newest_feature
         self._server.ask_place = self._ask_place
         self.relays = RelayService(ctx, self._server)
@@ -218,6 +221,8 @@ class Endpoints:
         self._begun = node
         self._server.take_places = lambda places: node.admission.take_copy(places)
         ctx = self._ctx
+        if node.publisher is not None:
+            self._server.use_publisher(node.publisher)
         node.links.names.keep_in(ctx.run_dir.root)
         node.links.names.learn([NamedPeer(ctx.identity.peer_id, host, True)])
 
@@ -335,6 +340,7 @@ class Endpoints:
             num_waiting=node.admission.num_waiting,
             access=access_status(ctx, node.links),
             backup=node.backups.status() if node.backups else None,
+            **({"publishing": node.publisher.status()} if node.publisher else {}),
             relay=self._server.relay_status(),
             loop=self.lag.status(),
             version=__version__,

@@ -29,6 +29,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO
 from geo_diloco import errors
 from geo_diloco.common.imports import lasting_imports, own_collector
 from geo_diloco.common.observability import compared_sizes
+from geo_diloco.common.public_url import url_of_run
 from geo_diloco.config import PeerConfig, peer_config_from
 from geo_diloco.errors import DiskShortageError, GeoDilocoError, RunOverError
 from geo_diloco.groups.consent import check_is_built_in
@@ -193,6 +194,9 @@ def _stand_by(config: PeerConfig, orders: BinaryIO, report: Report, *, is_sideca
     _follow_in_background(orders, lambda order: new_relays.append(order["relay"]))
     if config.backup and not is_sidecar:
         config = config.model_copy(update={"backup": _backup_location(config.backup, invite.run)})
+    if config.publish and config.public_url and not is_sidecar:
+        places = {name: url_of_run(getattr(config, name), invite.run) for name in ("publish", "public_url")}
+        config = config.model_copy(update=places)
 
     def accept(manifest: RunManifest, corpus_bytes: int) -> None:
         if is_sidecar:
@@ -223,7 +227,7 @@ def _backup_location(url: str, run: str) -> str:
     """A location holds one run, and a member serves many. So each gets a folder, unless the owner uses `url` for it."""
     from geo_diloco.node.backup.repository import BackupRepository
 
-    location = f"{url.rstrip('/')}/{run}"
+    location = url_of_run(url, run)
     with suppress(errors.BackupError):  # the standby's own check reports it
         location = url if run in BackupRepository(url).runs() else location
     print(f"while this machine is the syncer, it backs up the run to {location}", file=sys.stderr)

@@ -27,7 +27,7 @@ HOMES: dict[str, tuple[str, ...]] = {
         "data/",
         "models/",
     ),
-    "jinja2": ("data/chat/worker.py",),
+    "jinja2": ("data/chat/worker.py", "monitoring/public_page/render.py"),
     "matplotlib": ("cli/simulate/goodput_plot.py", "cli/simulate/train_plot.py"),
     "miniupnpc": ("runtime/net/port_mapping.py",),
     "numba": ("numerics/kernels.py",),

@@ -8,8 +8,10 @@ import subprocess
 
 import pytest
 
+from benchmarks.support.bucket import Nginx
 from tests.journeys.features import RunOfGroup, SingleRun
 from tests.support.forks import PYTHON, REPOSITORY
+from tests.support.ports import free_port
 from tests.support.waiting import LIMIT_S, is_alive
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(900)]
@@ -141,8 +143,37 @@ def ctrl_c(run):
     assert ("leaving: the learner first" if is_group else "leave: SIGINT") in run.log("ada")
 
 
+def publish(run):
+    """Downloads go through a folder behind nginx, also after a takeover. Only the open run has a page."""
+    is_group = isinstance(run, RunOfGroup)
+    folder = run.root / "www"
+    with Nginx(run.root, f"root {folder};", free_port()) as nginx:
+
+        def wait_downloads():
+            before = len(nginx.requests())
+            run.wait(lambda: sum("/state/" in path for _, _, path in nginx.requests()[before:]) > 4, "downloads")
+
+        run.serve("--publish", folder / "run", "--public-url", f"{nginx.url}/run")
+        place = "ada" if is_group else "run"  # a member serves many runs, and gives each a folder of its own
+        run.join_with_standby("--publish", folder / place, "--public-url", f"{nginx.url}/{place}")
+        run.wait_merges()
+        wait_downloads()
+        run.stop("owner", signal.SIGKILL)
+        run.serve("--detach")
+        assert run.ended("owner") == 0
+        standby = run.folder(of_standby=True)
+        run.wait(lambda: run.syncers_status(standby).get("publishing", {}).get("uploaded_bytes"), "its uploads")
+        wait_downloads()
+        if not is_group:
+            run.wait(lambda: '"ada"' in (folder / "run/run.json").read_text(), "ada on the page")
+        assert run.stop("ada") == 0
+    assert len(list(folder.rglob("index.html"))) == (0 if is_group else 1)
+
+
 @pytest.mark.parametrize("kind", [SingleRun, RunOfGroup], ids=["single", "group"])
-@pytest.mark.parametrize("feature", [restart, standby_restart, at_login, doctor, start_json, detach_and_backup, ctrl_c])
+@pytest.mark.parametrize(
+    "feature", [restart, standby_restart, at_login, doctor, start_json, detach_and_backup, ctrl_c, publish]
+)
 def test_feature(tmp_path, feature, kind):
     with kind(tmp_path) as run:
         feature(run)

@@ -3,11 +3,8 @@
 from __future__ import annotations
 
 import json
-import os
 import re
-import subprocess
 import threading
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
@@ -16,12 +13,11 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import parse_qs, unquote
 
-from pyarrow import fs
-
+from benchmarks.support.bucket import S3_KEYS as S3_KEYS
+from benchmarks.support.bucket import SeaweedFS
 from tests.support.ports import free_port
 
 COMMIT = "c0" * 20
-S3_KEYS = {"accessKey": "founder", "secretKey": "founder-secret"}
 
 
 class FileServer(ThreadingHTTPServer):
@@ -129,49 +125,5 @@ def file_server(folder: Path, host: str = "127.0.0.1") -> Iterator[FileServer]:
 @contextmanager
 def seaweedfs(folder: Path, files: dict[str, bytes]) -> Iterator[str]:
     """The endpoint of an S3 server with `files` in two buckets: `public`, and `private`, which needs S3_KEYS."""
-    identities = [
-        {"name": "anonymous", "actions": ["Read:public", "List:public"]},
-        {"name": "founder", "credentials": [S3_KEYS], "actions": ["Admin", "Read", "List", "Write"]},
-    ]
-    (folder / "s3.json").write_text(json.dumps({"identities": identities}))
-    services = ("master", "volume", "filer", "s3")
-    ports = {f"{service}.{kind}": free_port() for service in services for kind in ("port", "port.grpc")}
-    flags = (
-        "-dir=. -ip=127.0.0.1 -ip.bind=127.0.0.1 -master.telemetry=false -master.peers=none -volume.max=50 "
-        "-master.volumeSizeLimitMB=16 -volume.minFreeSpace=1MiB -filer.localSocket=filer.sock "
-        "-s3 -s3.ip.bind=127.0.0.1 -s3.config=s3.json -s3.port.iceberg=0 -s3.localSocket=s3.sock"
-    )
-    command = ["weed", "-logdir=.", "server", *flags.split(), *(f"-{flag}={port}" for flag, port in ports.items())]
-    endpoint, log = f"http://127.0.0.1:{ports['s3.port']}", folder / "weed.log"
-    env = os.environ | {"WEED_MASTER_VOLUME_GROWTH_COPY_1": "1"}  # one volume for each bucket
-    with log.open("wb") as out, subprocess.Popen(command, cwd=folder, env=env, stdout=out, stderr=out) as process:
-        try:
-            deadline = time.monotonic() + 120
-            while not _upload(endpoint, files):
-                assert process.poll() is None and time.monotonic() < deadline, log.read_text()[-3000:]
-                time.sleep(0.2)
-            yield endpoint
-        finally:
-            process.kill()
-            for flag, port in ports.items():  # the server has no option for the place of these
-                if flag.endswith("grpc"):
-                    Path(f"/tmp/seaweedfs-{flag.partition('.')[0]}-grpc-{port}.sock").unlink(missing_ok=True)
-
-
-def _upload(endpoint: str, files: dict[str, bytes]) -> bool:
-    s3 = fs.S3FileSystem(
-        access_key=S3_KEYS["accessKey"],
-        secret_key=S3_KEYS["secretKey"],
-        endpoint_override=endpoint,
-        region="us-east-1",
-        allow_bucket_creation=True,
-        retry_strategy=fs.AwsStandardS3RetryStrategy(max_attempts=1),
-    )
-    with suppress(OSError):
-        for bucket in ("public", "private"):
-            s3.create_dir(bucket)
-            for name, content in files.items():
-                with s3.open_output_stream(f"{bucket}/{name}", compression=None) as out:
-                    out.write(content)
-        return True
-    return False
+    with SeaweedFS(folder, files, free_port) as server:
+        yield server.endpoint

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from yarl import URL
 
 from geo_diloco.common.machine_settings import NO_HOST, SETTINGS
+from geo_diloco.common.observability import EventLog
 from geo_diloco.common.relay_address import RelayAddress, parse_relays
 from geo_diloco.config import PeerConfig, is_loopback, peer_config_from, split_announce
 from geo_diloco.errors import ConfigError
@@ -217,12 +218,25 @@ def limits_text(config: PeerConfig) -> str:
     return " and ".join(f"at most {8 * rate / 1e6:g} Mbit/s {way}" for way, rate in rates if rate)
 
 
-def transfer_context_for(config: PeerConfig, run_dir: RunDir) -> TransferContext:
+def transfer_context_for(config: PeerConfig, run_dir: RunDir, log: EventLog) -> TransferContext:
     """Build the transfer context with the configured limits. Call on the event loop."""
-    return make_transfer_context(
+    has_failed = False
+
+    def note_public_location(problem: str) -> None:
+        nonlocal has_failed
+        if problem and not has_failed:
+            log.note("published", f"downloading from the run's servers, because its public location fails: {problem}")
+        elif has_failed and not problem:
+            log.note("published", "downloading from the run's public location again")
+        has_failed = bool(problem)
+
+    transfers = make_transfer_context(
         max_up=config.max_up,
         max_down=config.max_down,
         quota=config.quota,
         quota_path=run_dir.quota,
         congestion=config.congestion,
+        allow_private_urls=config.allow_private_urls,
     )
+    transfers.published.on_change = note_public_location
+    return transfers

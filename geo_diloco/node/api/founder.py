@@ -22,6 +22,7 @@ from geo_diloco.node.control.deadline import LeaveDeadline
 from geo_diloco.node.control.supervisor import PeerSupervisor
 from geo_diloco.node.folder.registry import register_folder
 from geo_diloco.node.folder.rundir import disk_failures
+from geo_diloco.node.publishing.location import PublicLocation, check_settings
 from geo_diloco.node.roles.listening import ListeningLauncher, ListeningNode
 from geo_diloco.node.search import try_peer
 from geo_diloco.node.startup.corpus import served_blobs
@@ -195,6 +196,10 @@ class Founder(ListeningPeer):
             is_new = not (isinstance(source, Path) and source.is_dir())
             if config.backup and is_new:
                 BackupRepository(config.backup).check(None)  # before the model is loaded and the corpus indexed
+            if is_new:
+                check_settings(config, config.public_url, config.run_dir)
+            if config.publish and is_new:
+                PublicLocation(config.publish).check(None)
             if config.relay:
                 _check_relay(config, check, must_answer=is_new)
             if uses_dht(config):

@@ -5,22 +5,24 @@ Blobs are stored in parts of one request each. This bounds memory and leaves no 
 
 from __future__ import annotations
 
+import asyncio
 import os
 import posixpath
+import threading
 from collections.abc import Callable, Iterator
+from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from functools import cached_property
 from pathlib import Path
-from typing import Any, BinaryIO
+from typing import Any, BinaryIO, TypeVar
 from urllib.parse import parse_qsl
 
 from geo_diloco.errors import BackupError, BlobError
 from geo_diloco.protocol.messages import BlobRef
 from geo_diloco.runtime.storage.disk import atomic_write
-from geo_diloco.runtime.storage.pieces import digest_from_index, piece_digests
+from geo_diloco.runtime.storage.pieces import PART_BYTES, digest_from_index, piece_digests
 
-PART_BYTES = 8 << 20
-"""The size of a blob's stored parts. It is fixed by the backup format, and is a multiple of the piece size."""
+Result = TypeVar("Result")
 
 
 class BackupUnavailable(BackupError):
@@ -34,10 +36,12 @@ def parts_of(ref: BlobRef) -> dict[str, int]:
 
 
 class BackupLocation:
-    """A folder or bucket of backups. Raises BackupUnavailable if a request fails, and BlobError for bad data."""
+    """A folder or bucket. Raises BackupUnavailable if a request fails, and BlobError for bad data."""
 
-    def __init__(self, url: str) -> None:
+    def __init__(self, url: str, *, what: str = "backup location") -> None:
+        """`what` is its name in errors."""
         self.url = url
+        self._what = what
 
     @cached_property
     def _target(self) -> tuple[Any, str]:
@@ -49,11 +53,9 @@ class BackupLocation:
             fs, root = url_to_fs(url, **options)
         except ImportError as exc:
             remedy = "run `pip install 'geo-diloco[s3]'`" if is_s3 else str(exc)
-            raise BackupError(f"backup location {self.url} needs another package: {remedy}") from exc
+            raise BackupError(f"{self._what} {self.url} needs another package: {remedy}") from exc
         except ValueError as exc:
-            raise BackupError(
-                f"backup location {self.url}: {exc}; give a folder or a URL like s3://BUCKET/PATH"
-            ) from exc
+            raise BackupError(f"{self._what} {self.url}: {exc}; give a folder or a URL like s3://BUCKET/PATH") from exc
         return fs, root
 
     @contextmanager
@@ -66,7 +68,7 @@ class BackupLocation:
             raise
         except Exception as exc:  # fsspec's backends have no common error type
             raise BackupUnavailable(
-                f"backup location {self.url} can't be {action} ({str(exc) or type(exc).__name__}); check the URL, the "
+                f"{self._what} {self.url} can't be {action} ({str(exc) or type(exc).__name__}); check the URL, the "
                 "credentials and the free space"
             ) from exc
 
@@ -83,15 +85,18 @@ class BackupLocation:
             except FileNotFoundError as exc:
                 raise BlobError(f"{name} is missing") from exc
 
-    def write(self, name: str, data: bytes) -> None:
+    def write(self, name: str, data: bytes, *, content_type: str = "", cached_s: int = 0) -> None:
+        """A file with a `content_type` is for a web server. A bucket sends that type, and lets caches keep the file."""
         with self._request("written", name) as (fs, path):
             if "local" in fs.protocol:  # fsspec does not sync local files
                 Path(path).parent.mkdir(parents=True, exist_ok=True)
-                atomic_write(Path(path), data)
-                return
-            if "s3" not in fs.protocol:  # there it would create a mistyped bucket
+                atomic_write(Path(path), data, syncs=not content_type)
+            elif "s3" in fs.protocol:  # `makedirs` would create a mistyped bucket
+                headers = {"ContentType": content_type, "CacheControl": f"max-age={cached_s}"} if content_type else {}
+                fs.pipe_file(path, data, **headers)
+            else:
                 fs.makedirs(posixpath.dirname(path), exist_ok=True)
-            fs.pipe_file(path, data)
+                fs.pipe_file(path, data)
 
     def delete(self, name: str) -> None:
         with self._request("cleaned up", name) as (fs, path), suppress(FileNotFoundError):
@@ -126,6 +131,26 @@ class BackupLocation:
             yield data
         if digest_from_index(ref.size, b"".join(index)) != ref.digest:
             raise BlobError(f"blob {ref.digest[:12]} in {folder} does not match its digest")
+
+
+def in_thread(function: Callable[[], Result]) -> Future[Result]:
+    """Run a function on a daemon thread. A request that hung in an executor would keep the process from exiting."""
+    future: Future[Result] = Future()
+    future.set_running_or_notify_cancel()
+
+    def run() -> None:
+        try:
+            future.set_result(function())
+        except Exception as exc:
+            future.set_exception(exc)
+
+    threading.Thread(target=run, name="geo_diloco backup", daemon=True).start()
+    return future
+
+
+async def off_loop(function: Callable[[], Result]) -> Result:
+    """Await a function that runs as with `in_thread`."""
+    return await asyncio.wrap_future(in_thread(function))
 
 
 def _s3_options(url: str) -> tuple[str, dict[str, Any]]:

@@ -39,8 +39,12 @@ class BackupRepository:
         self.location = BackupLocation(url)
 
     def runs(self) -> list[RunId]:
-        names = sorted(self.location.sizes())
-        return [RunId(name.removeprefix(_RUN_PREFIX)) for name in names if name.startswith(_RUN_PREFIX)]
+        return self.runs_in(self.location.sizes())
+
+    @staticmethod
+    def runs_in(names: Iterable[str]) -> list[RunId]:
+        """Return the runs that have claimed a location with these entries."""
+        return [RunId(name.removeprefix(_RUN_PREFIX)) for name in sorted(names) if name.startswith(_RUN_PREFIX)]
 
     def check(self, run: RunId | None) -> None:
         """Raise BackupError unless this run, or a new one, can write, read and delete here."""

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import math
-import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import Future
@@ -18,7 +17,7 @@ from geo_diloco.common.description import description_bytes
 from geo_diloco.common.observability import TaskProgress
 from geo_diloco.errors import BackupError, BlobError, GeoDilocoError
 from geo_diloco.manifest import Seq
-from geo_diloco.node.backup.location import BackupUnavailable
+from geo_diloco.node.backup.location import BackupUnavailable, in_thread, off_loop
 from geo_diloco.node.backup.record import BackupRecord, seal_document
 from geo_diloco.node.backup.repository import BackupRepository, DocumentKind
 from geo_diloco.node.context import NodeContext
@@ -52,7 +51,7 @@ async def check_backup_location(ctx: NodeContext) -> None:
     checked = ctx.run_dir.root / CHECKED_FILE
     repository = BackupRepository(url)
     try:
-        await asyncio.wrap_future(_in_thread(partial(repository.check, ctx.run)))
+        await off_loop(partial(repository.check, ctx.run))
     except BackupUnavailable as exc:
         if not checked.exists() or checked.read_bytes() != url.encode():
             raise
@@ -144,7 +143,7 @@ class BackupScheduler:
             await asyncio.sleep(POLL_S)
             try:
                 if changed := self._changed_documents():
-                    await asyncio.wrap_future(_in_thread(partial(self._write_documents, changed)))
+                    await off_loop(partial(self._write_documents, changed))
             except (GeoDilocoError, OSError) as exc:
                 self._ctx.log.note(
                     "backup", f"access and address changes are not saved yet: {exc}", level="warning", cause=exc
@@ -155,7 +154,7 @@ class BackupScheduler:
         """Write the last backup. Call this after the node's tasks have stopped."""
         self.is_closing = True
         try:
-            await self._finish(_in_thread(partial(self._write_documents, self._changed_documents())))
+            await self._finish(in_thread(partial(self._write_documents, self._changed_documents())))
             head = self._core.ledger.head_digest
             if has_served and self._upload is not None and self._wanted == head:
                 with suppress(GeoDilocoError):
@@ -213,7 +212,7 @@ class BackupScheduler:
             raise
         self._wanted = self._core.ledger.head_digest if len(entries) > 1 else pinned.ledger.head_digest
         owners = list(self._credit().owners.by_machine.values())
-        self._upload = _in_thread(partial(self._write, pinned, proof, entries, self._wanted, owners))
+        self._upload = in_thread(partial(self._write, pinned, proof, entries, self._wanted, owners))
         return self._upload
 
     def _entry(self, seq: int) -> Signed:
@@ -276,19 +275,3 @@ class BackupScheduler:
         if missing:
             text = f"{len(missing)} chunk(s) of the served corpus are neither on this peer nor at {self._url}"
             ctx.log.note("backup", text, level="warning")
-
-
-def _in_thread(function: Callable[[], None]) -> Future[None]:
-    """Run a function on a daemon thread. A request that hung in an executor would keep the process from exiting."""
-    future: Future[None] = Future()
-    future.set_running_or_notify_cancel()
-
-    def run() -> None:
-        try:
-            function()
-            future.set_result(None)
-        except Exception as exc:
-            future.set_exception(exc)
-
-    threading.Thread(target=run, name="geo_diloco backup", daemon=True).start()
-    return future

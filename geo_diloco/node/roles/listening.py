@@ -46,6 +46,7 @@ from geo_diloco.node.handlers.rollback import RollbackHandler
 from geo_diloco.node.handlers.syncer import SyncerHandler
 from geo_diloco.node.loader.data import PeerData
 from geo_diloco.node.machine.hardware import describe_machine
+from geo_diloco.node.publishing.publisher import Publisher, check_public_location
 from geo_diloco.node.roles.base import Node
 from geo_diloco.node.search import open_directory
 from geo_diloco.node.services.admission import AdmissionKeeper
@@ -61,6 +62,7 @@ from geo_diloco.runtime.bootstrap.fallback import PeerDirectory
 from geo_diloco.runtime.net.signing import sign_requests
 from geo_diloco.runtime.transfer.context import TransferContext
 from geo_diloco.runtime.wire.identity import Identity
+from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.runtime.wire.status import RunStatus
 from geo_diloco.system import quote
 
@@ -83,7 +85,7 @@ class ListeningLauncher:
         self._directory = directory
         self._first = first
         self._book = ContactBook(ctx.run, ctx.log, own=ctx.run_dir.contacts, given=ctx.config.contacts)
-        self._transfers = transfer_context_for(ctx.config, ctx.run_dir)
+        self._transfers = transfer_context_for(ctx.config, ctx.run_dir, ctx.log)
         self._endpoints = Endpoints(ctx, self._transfers, self._book)
         self._data = PeerData(ctx.manifest, ctx.run_dir, ctx.config, ctx.log, ctx.assets.blobs.get)
         self._evaluation = EvaluationHandler(ctx, self._data.heldout, self._endpoints.evaluation)
@@ -100,6 +102,7 @@ class ListeningLauncher:
         sign_requests(self._transfers.session, ctx.access.own)
         if config.backup:
             await check_backup_location(ctx)
+        await check_public_location(ctx)
         await self._evaluation.prepare()
         earlier = read_ports(ctx.run_dir)
         port = await self._endpoints.listen(config.port or earlier.tcp)
@@ -165,7 +168,8 @@ class ListeningLauncher:
         if node is None:
             return False
         is_backing_up = node.backups is not None and node.backups.is_closing
-        return is_backing_up or node.is_waiting_for_merge or node.is_giving_up_seat
+        is_publishing = node.publisher is not None and node.publisher.is_closing
+        return is_backing_up or is_publishing or node.is_waiting_for_merge or node.is_giving_up_seat
 
     async def leave(self, *, is_notice_short: Callable[[], bool]) -> None:
         """Shut the node down. If the start ended before there was one, close what has been opened."""
@@ -226,6 +230,7 @@ class ListeningNode(Node):
             self.backups = BackupScheduler(
                 ctx, self.core, self.keeper, self.compactor, self.locator, endpoints.credit.book
             )
+        self.publisher = Publisher(ctx, self.core, transfers, self.status) if ctx.config.publish else None
         self._interpret(
             {
                 **self.syncer.interpreters(),
@@ -275,6 +280,8 @@ class ListeningNode(Node):
         if self.backups is not None:
             self._spawn(self.backups.run(), name="backups")
             self._spawn(self.backups.sync_documents(), name="backup documents")
+        if self.publisher is not None:
+            self._spawn(self.publisher.run(), name="publishing")
         self._has_started = True
         self._spawn(self._log_progress(), name="progress")
         self._spawn(self._report_damage(), name="damage")
@@ -289,7 +296,10 @@ class ListeningNode(Node):
 
     def _write_invites(self, http: str, port: int) -> FounderInfo:
         relayed = self._endpoints.relays.addresses()
-        return write_founder_info(self.ctx, maddrs=self.directory.visible_maddrs, http=http, port=port, relayed=relayed)
+        info = write_founder_info(self.ctx, maddrs=self.directory.visible_maddrs, http=http, port=port, relayed=relayed)
+        if self.publisher is not None:
+            self.publisher.invite = Invite.parse(info.invite)
+        return info
 
     async def _save_initial_state(self) -> None:
         """Put Theta_0 on disk before anyone is invited: a seed or a hub may not give the same bits again."""
@@ -457,6 +467,8 @@ class ListeningNode(Node):
         if self._endpoints.has_begun:
             await self._endpoints.credit.save()
             await self.ctx.worker.call(self._write_summary, self.status())
+        if self.publisher is not None and self._has_started:
+            await self.publisher.close()
         if self.backups is not None and self._has_started:
             await self.backups.close(has_served=self._has_served)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import shutil
 import time
 from collections import deque
@@ -14,6 +15,7 @@ from geo_diloco.config.peer import other_disk_remedy
 from geo_diloco.errors import DiskShortageError, TransferError
 from geo_diloco.manifest import Asset
 from geo_diloco.protocol.messages import BlobRef
+from geo_diloco.runtime.net.client import is_published
 from geo_diloco.runtime.storage.assets import AssetStore, ref_of
 from geo_diloco.runtime.storage.store import BlobStore
 from geo_diloco.runtime.transfer.context import TransferContext
@@ -53,7 +55,9 @@ class Downloader:
         """Start with the base URL `first`. `find_mirrors` returns the base URLs of further mirrors."""
         self._transfers, self._log, self._find_mirrors = transfers, log, find_mirrors
         self._mirrors = [first]
-        self._found_at = time.monotonic()
+        self._found_at = -math.inf if is_published(transfers.session) else time.monotonic()
+        """Only the syncer publishes, and a lookup puts it first."""
+        self._refreshing = asyncio.Lock()
         self._is_waiting = False
 
     async def fetch_assets(self, assets: Sequence[Asset], store: AssetStore) -> None:
@@ -103,13 +107,16 @@ class Downloader:
     async def fetch(self, ref: BlobRef, store: BlobStore, what: str) -> None:
         """Download one blob, retrying until some peer has it."""
         backoff = Backoff()
-        if time.monotonic() - self._found_at > MIRRORS_REFRESH_S:
-            await self._refresh()
+        async with self._refreshing:
+            if time.monotonic() - self._found_at > MIRRORS_REFRESH_S:
+                await self._refresh()
         while True:
             ordered = self._transfers.routes.ordered(self._mirrors)
             sources = [Source(url, delay_s=i * FALLBACK_S, has_all=True) for i, url in enumerate(ordered)]
             try:
-                await fetch_blob(self._transfers, sources, ref, store, what=what)
+                await fetch_blob(
+                    self._transfers, sources, ref, store, what=what, publisher=next(iter(self._mirrors), "")
+                )
                 self._is_waiting = False
                 return
             except TransferError as error:

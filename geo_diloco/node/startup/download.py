@@ -73,7 +73,8 @@ class SnapshotDownload:
             while queue:
                 blob = queue.popleft()
                 try:
-                    await fetch_blob(self._transfers, self._sources(blob), blob, self._store, what=_WHAT)
+                    sources = self._sources(blob)
+                    await fetch_blob(self._transfers, sources, blob, self._store, what=_WHAT, publisher=self._syncer)
                 except TransferError:
                     queue.clear()
                     raise

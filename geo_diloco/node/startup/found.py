@@ -481,6 +481,7 @@ def write_founder_info(
     own = replace(
         own, bootstraps=bootstraps, bootstrap_urls=urls, contacts=contacts, name=ctx.manifest.name, tls=policy.tls
     )
+    own = replace(own, public_url=ctx.public_url)
     if ctx.identity.peer_id == ctx.manifest.founder:
         invite, learner_invite = write_owner_invites(ctx.run_dir, ctx.identity, own, policy)
     else:

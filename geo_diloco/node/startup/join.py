@@ -99,9 +99,11 @@ from geo_diloco.runtime.wire.authorization import Principal
 from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.runtime.wire.proof import Authority
+from geo_diloco.runtime.wire.published import PAGE_FILE, SUMMARY_BYTES_MAX, SUMMARY_FILE, is_end_of
 from geo_diloco.runtime.wire.signed import Signed, open_snapshot
 from geo_diloco.runtime.wire.urls import (
     address_from_url,
+    is_nearby,
     is_private,
     is_relayed,
     one_per_server,
@@ -255,7 +257,7 @@ async def enter(
     book = ContactBook(
         invite.run, log, own=run_dir.contacts, given=config.contacts, invited=invite.contacts, own_address=earlier
     )
-    join = JoinContext(invite, run_dir, identity, log, directory, transfer_context_for(config, run_dir), book)
+    join = JoinContext(invite, run_dir, identity, log, directory, transfer_context_for(config, run_dir, log), book)
     known_relays(join.session).contacts = lambda: book.known.addresses
     try:
         async with join.until_refused():
@@ -296,17 +298,35 @@ async def _find_run_or_its_end(join: JoinContext, *, serves: bool) -> None:
     run = join.invite.run
     folders = await asyncio.to_thread(local_folders, run)
     message = await asyncio.to_thread(finished_message, run, [join.run_dir, *folders])
+    witness = "a folder here" if message else "its public page"
+    message = message or await _published_end(join)
     if not message:
         stored = await asyncio.to_thread(_resumable_manifest, join, serves=serves)
         if not stored and _needs_contacts(join) and not (await join.book.read()).addresses:
             raise no_directory_error()
         return await _find_run(join, stored)
-    join.log.note("join", f"a folder here shows that the run is finished; looking for its peers for {OVER_S:.0f} s")
+    join.log.note("join", f"{witness} shows that the run is finished; looking for its peers for {OVER_S:.0f} s")
     try:
         async with asyncio.timeout(OVER_S):
             await _find_run(join)
     except TimeoutError as exc:
         raise RunOverError(message) from exc
+
+
+async def _published_end(join: JoinContext) -> str:
+    """Explain that the run can no longer be joined, if its public page says so."""
+    invite = join.invite
+    if not invite.public_url:
+        return ""
+    is_run_nearby = any(map(is_nearby, invite.contacts))
+    with suppress(TransferError, RemoteProtocolError):
+        async with at_most(HEAD_START_S):
+            url = f"{invite.public_url}/{SUMMARY_FILE}"
+            summary = await join.transfers.published.web.read(url, SUMMARY_BYTES_MAX, is_nearby=is_run_nearby)
+            if is_end_of(invite.run, summary):
+                page = f"{invite.public_url}/{PAGE_FILE}"
+                return f"the run is finished, and nobody serves it any more; its result is at {page}"
+    return ""
 
 
 def _needs_contacts(join: JoinContext) -> bool:
@@ -499,9 +519,9 @@ async def _catch_up_from(join: JoinContext, url: str, ctx: NodeContext, *, follo
 
 async def _is_syncer_at(join: JoinContext, url: str, serving: str) -> bool:
     """Whether `url` is a shorter way to the syncer, such as its address on this machine or the local network."""
-    is_nearby = is_loopback(address := address_from_url(url)) or is_private(address)
+    is_local = is_loopback(address := address_from_url(url)) or is_private(address)
     syncer = urlsplit(serving).username
-    if not (is_nearby and syncer and urlsplit(url).username) or address == address_from_url(serving):
+    if not (is_local and syncer and urlsplit(url).username) or address == address_from_url(serving):
         return False
     return await try_peer(fetch_manifest(join.session, pinned(url, syncer), join.invite.run), None) is not None
 

@@ -41,6 +41,8 @@ MEASURED_LEARNERS_MAX = 1000
 
 ALONE_SECONDS_MAX = 120
 """A run that ends within this time gains nothing from more machines, since they take about as long to join."""
+STAY_S = 2 * 3600
+"""How long a volunteer is assumed to stay, before another takes the place and downloads the weights."""
 
 Resource = Literal["ingress", "egress", "processor"]
 
@@ -163,14 +165,58 @@ class ServerPlan:
         """Return for how long a sweep keeps the busiest server's processor busy."""
         return replace(self, link_mbit=math.inf).busy_seconds()
 
+    def servers_with_churn(self) -> int:
+        """Return how many servers' links carry the updates, and also the joins of volunteers who stay for `STAY_S`."""
+        recipe = self.recipe
+        is_long = recipe.steps_per_learner * self.step_seconds > STAY_S
+        joins_mbit = 8 * join_bytes(recipe, is_at_start=False) * recipe.learners / STAY_S / 1e6 if is_long else 0.0
+        return math.ceil((self.servers * self.load().egress_mbit + joins_mbit) / (LOAD_MAX * self.link_mbit))
+
     def joining_seconds(self) -> float:
         """Return the least time in which the servers can send the model to every learner."""
-        recipe = self.recipe
-        is_rebuilt = recipe.manifest.model.lora is not None or not recipe.is_fine_tune
-        size = 0 if is_rebuilt else 4 * recipe.parameters
-        if recipe.base_bytes and not is_public(recipe.manifest.model):
-            size += recipe.base_bytes
-        return 8 * size * recipe.learners / (self.servers * self.link_mbit * 1e6)
+        size = join_bytes(self.recipe, is_at_start=True)
+        return 8 * size * self.recipe.learners / (self.servers * self.link_mbit * 1e6)
+
+
+def join_bytes(recipe: Recipe, *, is_at_start: bool) -> int:
+    """Return what a new learner downloads from the servers. Weights that are still random are rebuilt from a seed."""
+    is_rebuilt = is_at_start and (recipe.manifest.model.lora is not None or not recipe.is_fine_tune)
+    size = 0 if is_rebuilt else 4 * recipe.parameters
+    if recipe.base_bytes and not is_public(recipe.manifest.model):
+        size += recipe.base_bytes
+    return size
+
+
+@dataclass(frozen=True, kw_only=True)
+class ChurnTraffic:
+    """The bytes per second that all servers together send to volunteers, each of whom stays for `STAY_S`."""
+
+    joins: float
+    updates: float
+    corpus: float
+    published: float
+    """What they send instead if a public location carries the downloads."""
+
+    @property
+    def total(self) -> float:
+        return self.joins + self.updates + self.corpus
+
+
+def churn_traffic(recipe: Recipe, *, update_bytes: float, sweep_s: float, step_seconds: float) -> ChurnTraffic:
+    """`update_bytes` is the size of a sweep's updates. Newcomers of one sweep share a published copy of the weights."""
+    learners = recipe.learners
+    joins_per_s = learners / STAY_S
+    commits = learners * COMMIT_BYTES_PER_LEARNER * learners * recipe.manifest.sync.num_fragments / sweep_s
+    is_served = any(part.serve for part in recipe.manifest.data.parts())
+    corpus_share_per_s = learners * recipe.step_tokens / step_seconds / max(1, recipe.corpus_tokens)
+    corpus = recipe.corpus_bytes * corpus_share_per_s if is_served else 0.0
+    published_weights = 4 * recipe.parameters * min(joins_per_s, 1 / sweep_s)
+    return ChurnTraffic(
+        joins=joins_per_s * join_bytes(recipe, is_at_start=False),
+        updates=learners * update_bytes / sweep_s + commits,
+        corpus=corpus,
+        published=published_weights + update_bytes / sweep_s + commits + corpus,
+    )
 
 
 def fit_uplink(recipe: Recipe, mbit: float, step_seconds: float) -> Recipe:

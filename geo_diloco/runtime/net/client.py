@@ -147,6 +147,11 @@ def known_relays(session: Session) -> KnownRelays:
     return cast(PeerConnector, session.connector).relays
 
 
+def is_published(session: Session) -> bool:
+    """Return whether a server has said that the run has a public location."""
+    return session.connector is not None and cast(PeerConnector, session.connector).is_published
+
+
 def share_relays(session: Session, relays: KnownRelays) -> None:
     """Let a new session use what another has learnt."""
     cast(PeerConnector, session.connector).relays = relays

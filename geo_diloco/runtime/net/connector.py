@@ -33,6 +33,7 @@ from geo_diloco.runtime.net.relay import is_dialable, request_circuit, translate
 from geo_diloco.runtime.net.relay_choice import RELAYS_HEADER, KnownRelays
 from geo_diloco.runtime.net.relay_watch import RelayWatch
 from geo_diloco.runtime.net.tls import HANDSHAKE_S, PlainTextError, TlsTransport, peer_of
+from geo_diloco.runtime.wire.published import PUBLISHED_HEADER
 from geo_diloco.runtime.wire.releases import RELEASE_WITHOUT_TLS, THIS_RELEASE, incompatibility
 from geo_diloco.runtime.wire.urls import ANY_PEER, host_port, route_of, split_route
 from geo_diloco.system.local_socket import server_socket_address, socket_name
@@ -82,6 +83,7 @@ class PeerResponse(aiohttp.ClientResponse):
         connector = cast(PeerConnector, connection._connector)
         if re.fullmatch(r"[1-9][0-9]{0,3}", streams := self.headers.get(STREAMS_HEADER, "")):
             connector.allow_streams(connection._key, int(streams))
+        connector.is_published |= PUBLISHED_HEADER in self.headers
         if self.peer is not None and RELAYS_HEADER in self.headers:
             connector.relays.take_statement(route_of(self.peer), self.headers[RELAYS_HEADER])
         return self
@@ -125,6 +127,8 @@ class PeerConnector(TunnelConnector):
 
     authorizer: Authorizer | None = None
     middlewares: tuple[aiohttp.ClientMiddlewareType, ...] = ()
+    is_published = False
+    """Whether a server has said that the run has a public location."""
 
     def __init__(self, **options: Any) -> None:
         super().__init__(**options)

@@ -55,7 +55,7 @@ from geo_diloco.runtime.net.sockets import READ_BYTES, prepare
 from geo_diloco.runtime.net.tls import TlsAcceptor
 from geo_diloco.runtime.net.versions import VersionGate, client_release
 from geo_diloco.runtime.server.auth import Authenticator, rights_of
-from geo_diloco.runtime.server.blobs import BlobPort, BlobRoutes
+from geo_diloco.runtime.server.blobs import BlobPort, BlobPublisher, BlobRoutes
 from geo_diloco.runtime.server.cache import CacheSupplier
 from geo_diloco.runtime.server.listener import close_listener, open_listener
 from geo_diloco.runtime.server.queue import TransferQueue
@@ -79,6 +79,7 @@ from geo_diloco.runtime.wire.cache import CacheKey
 from geo_diloco.runtime.wire.credit import CLAIM_BYTES_MAX, EXCHANGE_BYTES_MAX, OwnCredit, PeopleExchange, PersonClaim
 from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.places import PLACE_LIST_BYTES_MAX, PlaceAnswer, PlaceList, parse_places
+from geo_diloco.runtime.wire.published import PUBLISHED_HEADER
 from geo_diloco.runtime.wire.relay_list import RELAY_LIST_BYTES_MAX
 from geo_diloco.runtime.wire.samples import SAMPLE_BYTES_MAX, LearnerSample, Sample
 from geo_diloco.runtime.wire.signed import MESSAGE_LINE_BYTES_MAX, ORDER_BYTES_MAX, Order, Signed, open_order
@@ -217,6 +218,8 @@ class HttpServer:
         """Answers a request for a place in the run. May raise Refusal."""
         self.take_places: Callable[[PlaceList], PlaceList] = lambda places: PlaceList()
         """Takes the syncer's list of places, and returns the machines that this peer knows of."""
+        self.is_published = False
+        """Whether the run has a public location, even if this server does not write there."""
         self._supplier: CacheSupplier | None = None
         self._offered_under = self._access.policy.current
         """The newest access policy that the relay's cache follows."""
@@ -231,6 +234,7 @@ class HttpServer:
         )
         app.on_response_prepare.append(self._state_streams)
         app.on_response_prepare.append(self._state_relays)
+        app.on_response_prepare.append(self._state_published)
         for method, path, handler in (
             ("GET", "/v1/run", self._run),
             ("GET", "/v1/layout", self._layout),
@@ -310,6 +314,9 @@ class HttpServer:
         await self.relays.start(relays, retired)
         return self.relays
 
+    def use_publisher(self, publisher: BlobPublisher) -> None:
+        self._blobs.publisher = publisher
+
     def _policy_changed(self) -> None:
         earlier, self._offered_under = self._offered_under, self._access.policy.current
         if self._supplier is not None and self._offered_under.ends_access_of(earlier):
@@ -355,6 +362,10 @@ class HttpServer:
     async def _state_relays(self, request: web.Request, response: web.StreamResponse) -> None:
         if self.relays is not None and METER in request:
             response.headers[RELAYS_HEADER] = ",".join(self.relays.endpoints)
+
+    async def _state_published(self, request: web.Request, response: web.StreamResponse) -> None:
+        if self.is_published and METER in request:
+            response.headers[PUBLISHED_HEADER] = "1"
 
     @web.middleware
     async def _throttle(self, request: web.Request, handler: Handler) -> web.StreamResponse:

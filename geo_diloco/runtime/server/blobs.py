@@ -53,6 +53,7 @@ from geo_diloco.runtime.storage.store import BlobStore
 from geo_diloco.runtime.transfer.context import BandwidthLimits
 from geo_diloco.runtime.transfer.spans import Span
 from geo_diloco.runtime.wire.cache import CacheKey
+from geo_diloco.runtime.wire.published import PublishedBlob
 
 SPAN_PIECES_MAX = 64
 """Maximum pieces in one request."""
@@ -89,6 +90,11 @@ class BlobPort(Protocol):
         """Return why this peer is not serving blobs now, or "" if it is."""
 
 
+class BlobPublisher(Protocol):
+    async def offer(self, ref: BlobRef, store: BlobStore, *, again: bool) -> PublishedBlob | None:
+        """Return where a blob is published, or None while it is being uploaded. Raises Refusal."""
+
+
 class BlobRoutes:
     """The handlers of `/v1/blobs/`."""
 
@@ -118,6 +124,7 @@ class BlobRoutes:
         self._turns = turns
         self._reads = asyncio.Semaphore(min(READS_MAX, num_processors() + 1))
         self._reservations = reservations
+        self.publisher: BlobPublisher | None = None
 
     def routes(self) -> list[web.RouteDef]:
         blob = "/v1/blobs/{digest}"
@@ -128,6 +135,7 @@ class BlobRoutes:
             web.get(f"{blob}/{{pieces}}", self._queued(self._get_pieces), allow_head=False),
             web.put(f"{blob}/{{pieces}}", self._queued(self._put_pieces)),
             web.get("/v1/keys/{digest}", self._cache_key, allow_head=False),
+            web.get("/v1/published/{digest}", self._published, allow_head=False),
         ]
 
     def _queued(self, handler: _BlobHandler) -> _Handler:
@@ -185,6 +193,17 @@ class BlobRoutes:
             raise Refusal(404, "no-cache", f"download blob {ref.digest[:12]} from this server")
         with _translate_read_errors():
             body = key.to_bytes() + await self._read(store.index, ref)
+        self._counters.control_out += len(body)
+        return await write_response(request, [body], headers={})
+
+    async def _published(self, request: web.Request) -> web.StreamResponse:
+        """Say where a blob is published. An empty answer means that its upload goes on."""
+        await self._turns.take()
+        if self.publisher is None:
+            raise Refusal(404, "not-publishing", "this peer has no public location")
+        ref, store = self._readable(request)
+        offer = await self.publisher.offer(ref, store, again="again" in request.query)
+        body = b"" if offer is None else offer.to_bytes()
         self._counters.control_out += len(body)
         return await write_response(request, [body], headers={})
 

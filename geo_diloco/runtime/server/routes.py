@@ -40,6 +40,7 @@ ROUTES = (
     RouteRule("GET", "/v1/blobs/{digest}", "viewer", is_public=True),
     RouteRule("GET", "/v1/blobs/{digest}/{pieces}", "viewer", is_public=True),
     RouteRule("GET", "/v1/keys/{digest}", "viewer", is_public=True),
+    RouteRule("GET", "/v1/published/{digest}", "viewer", is_public=True),
     RouteRule("PUT", "/v1/blobs/{digest}/index", "learner"),
     RouteRule("PUT", "/v1/blobs/{digest}/{pieces}", "learner"),
     RouteRule("GET", "/v1/order", "viewer"),

@@ -58,6 +58,9 @@ def num_bytes(ranges: Iterable[Range]) -> int:
 
 PIECE_BYTES = 1 << 20
 PIECE_DIGEST_BYTES = 32
+PART_PIECES = 8
+PART_BYTES = PART_PIECES * PIECE_BYTES
+"""The size of a blob's parts in a backup or a public location. It is fixed by their formats."""
 BLOB_BYTES_MAX = 1 << 40
 
 

@@ -17,6 +17,7 @@ from geo_diloco.protocol.messages import BlobRef
 from geo_diloco.runtime.net.client import ByteCounters, Deadline, Response, Session, make_session
 from geo_diloco.runtime.net.connector import PeerConnector
 from geo_diloco.runtime.net.sockets import congestion_granted
+from geo_diloco.runtime.net.web import WebClient
 from geo_diloco.runtime.transfer.meter import DownloadMeter
 from geo_diloco.runtime.transfer.routes import STREAMS_FIRST, STREAMS_MAX, Routes, StreamTuner, TunedStreams
 from geo_diloco.runtime.transfer.throttle import AHEAD_S, PORTION_BYTES, Quota, Shaper
@@ -220,6 +221,18 @@ class BandwidthLimits:
         }
 
 
+@dataclass
+class PublishedSource:
+    """What a peer's downloads from the run's public location share."""
+
+    web: WebClient = field(default_factory=WebClient)
+    received: int = 0
+    compare_at: float = 0.0
+    """The time from which the location's rate may be compared with a server's again."""
+    on_change: Callable[[str], None] = lambda problem: None
+    """Called with the reason for a failed download, and with "" after a successful one."""
+
+
 @dataclass(frozen=True)
 class TransferContext:
     """The resources of the transfers that this peer starts."""
@@ -230,6 +243,7 @@ class TransferContext:
     routes: Routes = field(default_factory=Routes)
     cache_streams: TunedStreams = field(default_factory=lambda: TunedStreams(_CACHE_TUNER))
     meter: DownloadMeter = field(default_factory=DownloadMeter)
+    published: PublishedSource = field(default_factory=PublishedSource)
 
     @property
     def download_bytes_per_s(self) -> int:
@@ -251,10 +265,17 @@ class TransferContext:
     async def close(self) -> None:
         self.bandwidth.quota.save()
         await self.session.close()
+        await self.published.web.close()
 
 
 def make_transfer_context(
-    *, max_up: int = 0, max_down: int = 0, quota: int = 0, quota_path: Path | None = None, congestion: str = "auto"
+    *,
+    max_up: int = 0,
+    max_down: int = 0,
+    quota: int = 0,
+    quota_path: Path | None = None,
+    congestion: str = "auto",
+    allow_private_urls: bool = False,
 ) -> TransferContext:
     """Create a TransferContext. Call it from the event loop.
 
@@ -267,6 +288,6 @@ def make_transfer_context(
         quota=daily_quota,
         congestion=congestion,
     )
-    return TransferContext(
-        make_session(congestion=bandwidth.controls, receive_bytes=bandwidth.receive_bytes), bandwidth=bandwidth
-    )
+    session = make_session(congestion=bandwidth.controls, receive_bytes=bandwidth.receive_bytes)
+    web = WebClient(receive_bytes=bandwidth.receive_bytes, allows_private=allow_private_urls)
+    return TransferContext(session, bandwidth=bandwidth, published=PublishedSource(web))

@@ -39,6 +39,7 @@ from geo_diloco.runtime.storage.store import BlobStore
 from geo_diloco.runtime.transfer.base import ROUNDS_MAX, Transfer, check, final
 from geo_diloco.runtime.transfer.cached import fetch_cached
 from geo_diloco.runtime.transfer.context import TransferContext
+from geo_diloco.runtime.transfer.published import fetch_published
 from geo_diloco.runtime.transfer.scheduler import SILENT_S, LocalDiskError, NotYetError, QueryNeededError
 from geo_diloco.runtime.transfer.spans import GapReport, MissingRanges, Span
 from geo_diloco.runtime.wire.urls import address_from_url
@@ -80,10 +81,12 @@ async def fetch_blob(
     *,
     stall_s: float = STALL_S,
     what: str = "",
+    publisher: str = "",
 ) -> int:
     """Download a blob into `store` from peers that hold all or part of it, and return the rate in bytes per second.
 
-    If the first source that has all of it is behind a relay, that relay's cache is tried first.
+    If the run has a public location, the server at the base URL `publisher` is first asked to put the blob there. Next,
+    if the first source that has all of it is behind a relay, that relay's cache is tried.
 
     Raises SourcesExhaustedError with each source's failure, which is TransferRefused if the source lacks the blob or
     sent corrupt bytes, and otherwise TransferError. Raises TransferRefused directly if the blob's size is invalid.
@@ -96,12 +99,14 @@ async def fetch_blob(
     if status.complete:
         return 0
     began_at = monotonic()
-    origin = next((source for source in sources if source.has_all), None)
+    if publisher and await fetch_published(transfers, publisher, ref, store, what):
+        status = await _status(store, ref)
+    origin = None if status.complete else next((source for source in sources if source.has_all), None)
     patience_s = stall_s if len(sources) == 1 else min(stall_s, 2 * SILENT_S)
     if origin is not None and await fetch_cached(transfers, origin.url, ref, store, stall_s=patience_s, what=what):
         status = await _status(store, ref)
-        if status.complete:
-            return int(ref.size / max(monotonic() - began_at, 1e-3))
+    if status.complete:
+        return int(ref.size / max(monotonic() - began_at, 1e-3))
     lacking = status.lacking(ref.size)
     transfer = Transfer(transfers, ref, store, stall_s, MissingRanges(ref.size, lacking))
     transfer.held = ref.size - num_bytes(lacking)

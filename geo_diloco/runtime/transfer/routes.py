@@ -215,6 +215,10 @@ class Routes:
         route = self.to(url)
         route.backoff_until = self._clock() + route.backoff.next_s()
 
+    def pause(self, url: str, seconds: float) -> None:
+        """Avoid an address that has not failed, but has nothing to give now."""
+        self.to(url).backoff_until = self._clock() + seconds
+
     def is_backed_off(self, url: str) -> bool:
         return self.to(url).backoff_until > self._clock()
 

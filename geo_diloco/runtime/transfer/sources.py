@@ -273,12 +273,13 @@ class SourcePool:
     async def _try_sources(self, blob: BlobRef, fragment: FragmentId | None, silent: str) -> None:
         """`silent` is the URL of a former syncer, which is asked only if the others fail."""
         syncer = self._syncer
+        publisher = "" if syncer == silent else syncer
         failures: dict[str, TransferError] = {}
         sources = self._sources_with_collectors(fragment) or self._sources() or [Source(url) for url in self._others()]
         sources = [source for source in sources if source.url != silent or silent == syncer] or sources
         while sources:
             try:
-                await fetch_blob(self._transfers, sources, blob, self._store)
+                await fetch_blob(self._transfers, sources, blob, self._store, publisher="" if failures else publisher)
                 return
             except SourcesExhaustedError as exc:
                 failures |= {source.url: exc.failures.get(source.url, exc) for source in sources}

@@ -16,6 +16,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from geo_diloco.common.public_url import is_public_url
 from geo_diloco.errors import InviteError, RefusedError, RemoteProtocolError
 from geo_diloco.manifest import RunId
 from geo_diloco.runtime.wire.credentials import Grant, from_base64, to_base64, token_key
@@ -59,6 +60,8 @@ class Invite:
     """The run requires TLS. Releases without TLS refuse an invite that has this field."""
     bootstrap_urls: tuple[str, ...] = ()
     """HTTP addresses of bootstraps. They lead to the DHT, and serve its records to machines that can't reach it."""
+    public_url: str = ""
+    """Where the run's downloads and its page are published, if they are. Only an invite with `tls` keeps it."""
 
     def __post_init__(self) -> None:
         """Validate the fields. Raises InviteError, which names the invalid one."""
@@ -99,6 +102,8 @@ class Invite:
         for url in self.bootstrap_urls:
             if not is_bootstrap_url(url):
                 raise InviteError(f"invite: bootstrap URL {url[:80]!r} is not of the form http://HOST:PORT")
+        if self.public_url and not is_public_url(self.public_url):
+            raise InviteError(f"invite: public URL {self.public_url[:80]!r} is not of the form https://HOST/PATH")
 
     @property
     def all_bootstraps(self) -> tuple[str, ...]:
@@ -129,8 +134,8 @@ class Invite:
             fields["contacts"] = list(self.contacts)
         if self.bootstrap_urls:
             fields["bootstrap_urls"] = list(self.bootstrap_urls)
-        if self.tls:
-            fields["tls"] = True
+        if self.tls:  # older releases refuse an unknown field, but take any value of this one
+            fields["tls"] = {"public_url": self.public_url} if self.public_url else True
         if any(map(is_relayed, self.contacts)):
             fields["relay"] = True  # makes an older release say that it is too old
         if self.secret:
@@ -152,7 +157,8 @@ class Invite:
         secret, grant = fields.pop("secret", ""), fields.pop("grant", "")
         if not isinstance(secret, str) or not isinstance(grant, str):
             raise InviteError("invite: secret and grant must be text; ask for a new one")
-        tls = fields.pop("tls", False) is not False
+        tls = fields.pop("tls", False)
+        public_url = str(tls.get("public_url", "")) if isinstance(tls, dict) else ""
         fields.pop("relay", None)
         contacts = fields.pop("contacts", [])
         if not isinstance(contacts, list) or not all(isinstance(address, str) for address in contacts):
@@ -173,7 +179,8 @@ class Invite:
             name=name,
             contacts=tuple(contacts),
             secret=secret,
-            tls=tls,
+            tls=tls is not False,
+            public_url=public_url,
             bootstrap_urls=tuple(urls),
             grant=_grant(grant, secret or token),
         )

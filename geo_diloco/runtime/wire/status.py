@@ -250,6 +250,15 @@ class BackupInfo(_StatusModel):
     failures: int = 0  # consecutive
 
 
+class PublishingInfo(_StatusModel):
+    """The public location of a server that has one."""
+
+    url: str = ""  # at which anybody can read it
+    problem: str = ""  # only the server's log has the details, which name its paths
+    stored_bytes: int = 0
+    uploaded_bytes: int = 0  # since this process started
+
+
 class StandingInfo(_StatusModel):
     peer: str = ""
     host: str = ""
@@ -568,6 +577,7 @@ class RunStatus(_StatusModel):
     activity: ActivityInfo = Field(default_factory=ActivityInfo)
     schedule: ScheduleInfo | None = None
     backup: BackupInfo | None = None
+    publishing: PublishingInfo | None = None
     damage: DamageInfo | None = None
     disk_full: str = ""  # why the disk takes no more data
     connected: bool | None = None  # whether this peer is the syncer or connected to it

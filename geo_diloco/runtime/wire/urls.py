@@ -129,9 +129,19 @@ def public_url(url: str) -> str:
 
 def is_private(address: str) -> bool:
     """Whether an address or a URL names an IP address that the internet does not route. Loopback does not count."""
+    ip = _ip_of(address)
+    return ip is not None and not ip.is_global and not ip.is_loopback
+
+
+def is_nearby(address: str) -> bool:
+    """Whether an address or a URL names this machine, or an IP address that the internet does not route."""
+    ip = _ip_of(address)
+    return address_from_url(address).startswith("localhost:") or (ip is not None and not ip.is_global)
+
+
+def _ip_of(address: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
     match = _ADDRESS.match(address_from_url(address))
     try:
-        ip = ipaddress.ip_address(match["host"].strip("[]") if match else "")
+        return ipaddress.ip_address(match["host"].strip("[]") if match else "")
     except ValueError:
-        return False
-    return not ip.is_global and not ip.is_loopback
+        return None

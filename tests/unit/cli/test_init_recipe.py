@@ -165,6 +165,21 @@ def test_the_relays_traffic_counts_the_shorter_interval_of_a_fleet() -> None:
     assert float(total) * 1e6 > 2 * merges_alone * 2 * 0.47 * parameters > 0
 
 
+def test_the_traffic_of_a_long_run_counts_volunteers_who_come_and_go() -> None:
+    _, said = init("--device", "cpu", "--learners", "120", "--step-seconds", "30", "--tokens", "1B")
+    said = " ".join(said.split())
+    parameters = int(re.search(r"([\d,]+) parameters", said)[1].replace(",", ""))
+    joins, gigabytes = re.search(r"([\d,]+) join in a day. The servers then send ([\d.]+) GB a day", said).groups()
+    assert joins == "1,440" and float(gigabytes) * 1e9 == pytest.approx(1440 * 4 * parameters, rel=0.01)
+    direct, published = (float(re.search(rf"{words} ([\d.]+) Mbit", said)[1]) for words in ("that is", "servers only"))
+    assert direct > 8 * float(gigabytes) * 1e3 / 86400 and direct > published > 0
+    assert "that is for learners that stay" not in said
+    said = init(
+        "--device", "cpu", "--learners", "120", "--step-seconds", "300", "--tokens", "1B", "--syncer-link", "1mbit"
+    )[1]
+    assert "that is for learners that stay" in said
+
+
 def test_a_slow_founder_is_told_what_a_relay_would_gain() -> None:
     recipe = make_recipe(ModelSpec(pretrained="tiny"), DataSpec(source=CORPUS), on_gpu=False, note=print)
     recipe = replace(recipe, parameters=42_000_000, manifest=replace(recipe.manifest, stop=StopSpec(tokens=300_000)))

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import io
-import ipaddress
 import re
 import socket
 import threading
@@ -16,7 +15,7 @@ import aiohttp
 from fsspec.asyn import get_loop
 from yarl import URL
 
-from geo_diloco.common.proxies import Proxy, ProxyError, TunnelConnector, forward_by_proxy, proxy_for
+from geo_diloco.common.proxies import Proxy, ProxyError, TunnelConnector, forward_by_proxy, is_public, proxy_for
 from geo_diloco.data.sources.stores import check_size
 from geo_diloco.data.sources.stores.retries import RateLimited, Retries, check_transient
 from geo_diloco.errors import ConsentError
@@ -26,20 +25,7 @@ _TIMEOUT = aiohttp.ClientTimeout(total=None, sock_connect=20, sock_read=60)
 _WINDOW_MIN, _WINDOW_MAX = 1 << 16, 1 << 23
 _PAGE_BYTES_MAX = 1 << 25
 _LINKS_MAX = 1024
-_NAT64 = ipaddress.ip_network("64:ff9b::/96")
 _PUBLIC_STORES = re.compile(r"(.+\.)?(huggingface\.co|hf\.co|s3(\.[a-z]+(-[a-z]+)+-\d)?\.amazonaws\.com)")
-
-
-def is_public(address: str) -> bool:
-    """Whether an IP address, and any IPv4 address embedded in it, is a public unicast address."""
-    ip = ipaddress.ip_address(address)
-    if isinstance(ip, ipaddress.IPv6Address):
-        embedded = ipaddress.IPv4Address(ip.packed[-4:]) if ip in _NAT64 else ip.ipv4_mapped or ip.sixtofour
-        if embedded is not None:
-            return is_public(str(embedded))
-        if ip.is_site_local:
-            return False
-    return ip.is_global and not ip.is_multicast and not ip.is_reserved
 
 
 def _needs_consent(problem: str) -> ConsentError:

@@ -1,0 +1,1 @@
+"""The static page that anybody may read about an open run."""

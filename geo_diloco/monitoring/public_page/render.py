@@ -1,0 +1,77 @@
+"""Write a run's public page. It is one file that loads nothing else, and it can be read without its script."""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+import json
+import time
+from dataclasses import asdict
+from functools import cache
+from importlib.resources import files
+from typing import NamedTuple
+
+import jinja2
+
+from geo_diloco.common.join_command import join_commands
+from geo_diloco.common.observability import duration_text
+from geo_diloco.config.quantities import tokens_text
+from geo_diloco.monitoring.outlook import share_text
+from geo_diloco.monitoring.public_page.summary import PublicSummary
+from geo_diloco.runtime.wire.published import PAGE_FILE, SUMMARY_FILE
+
+CHART_SIZE = 1000
+"""The width and the height of the chart's own coordinates."""
+EARLY_SHARE = 0.05
+"""The chart's scale ignores this share of the run's start, whose high losses would flatten the rest."""
+
+
+class Chart(NamedTuple):
+    points: str
+    ticks: list[str]
+    """The labels of the top, the middle and the bottom."""
+
+
+def page_files(summary: PublicSummary) -> dict[str, str]:
+    """Return the content of each file by its name."""
+    script = _source("page.js")
+    page = _template().render(
+        run=summary,
+        chart=_chart(summary.curve),
+        size=CHART_SIZE,
+        commands=join_commands(summary.invite) if summary.invite else {},
+        updated=time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(summary.updated_at)),
+        style=_source("page.css"),
+        script=script,
+        script_digest=base64.b64encode(hashlib.sha256(script.encode()).digest()).decode(),
+    )
+    return {PAGE_FILE: page, SUMMARY_FILE: json.dumps(asdict(summary))}
+
+
+def _chart(curve: list[tuple[int, float]]) -> Chart | None:
+    if len(curve) < 2 or not curve[-1][0]:
+        return None
+    end = curve[-1][0]
+    later = [loss for tokens, loss in curve if tokens >= EARLY_SHARE * end]
+    losses = later if len(later) >= 20 else [loss for _, loss in curve]
+    margin = (max(losses) - min(losses)) / 20 or 0.5
+    top = max(losses) + margin
+    bottom = min(losses) - margin
+    points = (
+        f"{CHART_SIZE * tokens / end:.0f},{CHART_SIZE * (top - loss) / (top - bottom):.0f}" for tokens, loss in curve
+    )
+    return Chart(" ".join(points), [f"{value:.3g}" for value in (top, (top + bottom) / 2, bottom)])
+
+
+@cache
+def _source(name: str) -> str:
+    return files(__package__).joinpath(name).read_text("utf-8")
+
+
+@cache
+def _template() -> jinja2.Template:
+    environment = jinja2.Environment(
+        autoescape=True, undefined=jinja2.StrictUndefined, trim_blocks=True, lstrip_blocks=True
+    )
+    environment.filters |= {"short": tokens_text, "duration": duration_text, "share": share_text}
+    return environment.from_string(_source("page.html"))

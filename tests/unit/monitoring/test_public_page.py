@@ -1,0 +1,59 @@
+"""The public page tells the truth about a run, and nothing else about its machines."""
+
+import json
+
+import pytest
+
+from geo_diloco.monitoring.public_page.render import page_files
+from geo_diloco.monitoring.public_page.summary import CURVE_POINTS_MAX, summarize
+from geo_diloco.runtime.wire.published import is_end_of
+from tests.support.public_status import INVITE, MARKUP, SECRETS, public_status
+
+
+def summary_of(is_stopped=False, **changes):
+    return summarize(public_status(**changes), invite=INVITE, parameters=10**9, now=0, is_stopped=is_stopped)
+
+
+def test_it_shows_no_address_path_or_host_name():
+    for changes in ({}, {"finished": True}, {"disk_full": "free some space for /srv/run"}):
+        for text in page_files(summary_of(**changes)).values():
+            assert not [each for each in SECRETS if each in text]
+
+
+def test_names_stay_text():
+    files = page_files(summary_of(name=MARKUP))
+    assert "<img" not in files["index.html"] and "{{ 7*7 }}" in files["index.html"]
+    assert json.loads(files["run.json"])["leaders"][1]["name"] == MARKUP
+
+
+def test_a_persons_machines_are_shown_once():
+    summary = summary_of()
+    assert (summary.machines_training, summary.people_training) == (300, 100)
+    assert (summary.training[0].name, summary.training[0].machines) == ("Ash", 3)
+    assert (summary.progress, summary.places, summary.waiting) == (0.37, 300, 42)
+    assert len(summary.curve) == CURVE_POINTS_MAX and summary.curve[-1][0] == summary.tokens
+
+
+@pytest.mark.parametrize(
+    ("changes", "state", "title"),
+    [
+        ({}, "training", "Training"),
+        ({"learners": []}, "waiting", "Waiting for volunteers"),
+        ({"disk_full": "full"}, "paused", "Paused"),
+        ({"is_stopped": True}, "paused", "Paused"),
+        ({"finished": True}, "finished", "This run has ended"),
+    ],
+)
+def test_it_says_how_the_run_stands(changes, state, title):
+    summary = summary_of(**changes)
+    files = page_files(summary)
+    assert summary.state == state and f'<h2 id="state">{title}</h2>' in files["index.html"]
+    assert is_end_of(summary.run, files["run.json"].encode()) == (state == "finished")
+    assert (INVITE in files["index.html"]) == (state != "finished")
+    assert (summary.seconds_left is not None) == (state == "training")
+
+
+@pytest.mark.parametrize("curve", [[], [[1, 1, 0, 5.0]], [[1, 1, 0, 5.0], [2, 2, 9, 5.0], [3, 3, 20, float("nan")]]])
+def test_a_run_that_has_hardly_begun_has_a_page(curve):
+    files = page_files(summary_of(curve=curve, tokens_total=0, credit={}, schedule={}))
+    assert "No work has been merged yet" in files["index.html"] and "NaN" not in files["run.json"]
