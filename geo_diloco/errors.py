@@ -11,7 +11,8 @@
     │   ├── RunDirError            GD-106  a run directory that is missing, in use or damaged
     │   ├── BackupError            GD-109  a backup or public location that can't be used or restored from
     │   └── ResourceError          GD-107  too little memory or disk for the run
-    │       └── DiskShortageError  GD-107  too little disk
+    │       ├── DiskShortageError  GD-107  too little disk
+    │       └── QuotaError         GD-110  a learner's daily traffic is used up
     ├── DirectoryError             GD-201  the DHT can't be started or reached (exit 3)
     ├── RefusedError               GD-202  the run refused to admit this peer (exit 4)
     │   └── ExcludedError          GD-210  this learner is excluded for bad work (exit 4)
@@ -122,6 +123,12 @@ class ResourceError(UserError):
 
 class DiskShortageError(ResourceError):
     """A role needs more disk space than is free, or than `max_disk` allows."""
+
+
+class QuotaError(ResourceError):
+    """A learner has left because its `quota` for the day is used up. If it joins again, it waits for the next day."""
+
+    code = "GD-110"
 
 
 class ConsentError(DataError):

@@ -277,7 +277,7 @@ class MachineSettings(_Model):
     )
     quota: int = _bandwidth(
         0,
-        "Stop mirroring after this much traffic, such as 50GB/day. [default: no limit]",
+        "Daily traffic, such as 50GB/day. A learner then waits, and a server stops mirroring. [default: no limit]",
         commands=("start",),
         stored=True,
         unit="amount",

@@ -106,7 +106,8 @@ def _obey_join(config: PeerConfig, orders: BinaryIO, report: Report, take_part: 
         if order.pop("is_paused", False):
             supervisor.control.pause(MANUAL_PAUSE)
         state = supervisor.state()
-        is_leaving = supervisor.control.leave_reason is not None
+        will_return = isinstance(supervisor.failure, errors.QuotaError)
+        is_leaving = supervisor.control.leave_reason is not None and not will_return
         report("state", folder=state.run_dir, is_paused=MANUAL_PAUSE in state.pause_reasons, is_leaving=is_leaving)
 
     PeerSupervisor.observers.append(observe)

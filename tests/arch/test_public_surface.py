@@ -49,7 +49,7 @@ PEER_FLAGS = [
     *("--announce", "--bootstrap", "--config", "--dht-host", "--dht-port", "--host", "--log-level", "--port"),
     *("--congestion", "--max-down", "--max-up", "--mirror", "--quota"),
     *("--keep-history", "--leave-within", "--max-disk", "--max-memory", "--port-mapping"),
-    *("--relay", "--dht-announce"),
+    *("--relay", "--dht-announce", "--publish", "--public-url"),
 ]
 COMMANDS: dict[str, list[str]] = {
     "chat": ["--compare", "--device", "--max-tokens", "--system"],

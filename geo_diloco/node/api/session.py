@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
@@ -15,6 +16,7 @@ from geo_diloco.node.addresses.settings import uses_dht
 from geo_diloco.node.api.sidecar import Sidecar
 from geo_diloco.node.api.signals import StopSignals
 from geo_diloco.node.api.thread import NodeThread
+from geo_diloco.node.control.quota import check_quota, wait_for_quota, watch_quota
 from geo_diloco.node.control.supervisor import PeerSupervisor
 from geo_diloco.node.folder.person import person_in
 from geo_diloco.node.folder.rundir import STANDBY_FOLDER, RunDir, disk_failure, disk_failures
@@ -26,6 +28,8 @@ from geo_diloco.node.startup.join import enter
 from geo_diloco.numerics.fragments import Layout
 from geo_diloco.runtime.discovery.dht import load_library
 from geo_diloco.runtime.net.client import post_samples
+from geo_diloco.runtime.transfer.context import TransferContext
+from geo_diloco.runtime.transfer.throttle import Quota
 from geo_diloco.runtime.wire.invite import Invite
 
 LEAVE_S = 30.0
@@ -47,6 +51,8 @@ class PeerSession:
         """None until the run has been found."""
         self.is_closed = False
         self._sidecar: Sidecar | None = None
+        self._quota = 0
+        self._watching: asyncio.Task[None] | None = None
         self._readers: list[Callable[[], None]] = []
 
     def open(self, run_dir: RunDir, config: PeerConfig) -> None:
@@ -60,13 +66,22 @@ class PeerSession:
         """Block until a peer of the run has supplied its manifest and, unless `accept` raises, its files."""
         with suppress(OSError):
             person_in(invite.run)  # refuses a malformed key before any wait or download
+        control = self.supervisor.control
+        waiting = wait_for_quota(Quota(self.run_dir.quota, config.quota), control, self.log)
+        self.thread.wait(waiting, check=self.check)
+        self._quota = config.quota
+
+        def watch(transfers: TransferContext) -> None:
+            if config.quota:
+                self._watching = asyncio.create_task(watch_quota(transfers, control, self.supervisor.leave_for))
+
         if uses_dht(config):
             with self.signals.raising():
                 load_library()
         with disk_failures(self.run_dir.root):
-            entering = enter(invite, self.run_dir, config, self.log, serves=False, accept=accept)
+            entering = enter(invite, self.run_dir, config, self.log, serves=False, accept=accept, watch=watch)
             join = self.thread.wait(entering, check=self.check)
-            self.launcher = self.thread.call(lambda: OutboundLauncher(join, config, self.supervisor.control))
+            self.launcher = self.thread.call(lambda: OutboundLauncher(join, config, control))
             record_learner(self.run_dir)
         self.supervisor.credit = self.launcher.credit.figures
         self.supervisor.unit = "samples" if join.manifest.script else "tokens"
@@ -85,6 +100,7 @@ class PeerSession:
 
     def start_learner(self, layout: Layout, device: str, checkpoints_max: int) -> tuple[InitialState, LearnerHandler]:
         """Start the node, and block until training may begin."""
+        check_quota(self._quota, sum(layout.num_elements))
         with disk_failures(self.run_dir.root):
             starting = self.joined.start(layout, trains=True, device=device, checkpoints_max=checkpoints_max)
             initial = self.thread.wait(starting, check=self.check)
@@ -118,9 +134,9 @@ class PeerSession:
             self._sidecar = Sidecar(invite, self.run_dir.root / STANDBY_FOLDER, config, self.log)
 
     def check(self) -> None:
-        """Raise SystemExit if a stop was requested, or the node's error if it failed. Polled while waiting."""
+        """Raise SystemExit if a stop was requested, or the error of a limit or of the node. Polled while waiting."""
         if self.supervisor.control.leave_reason is not None:
-            raise SystemExit(0)
+            raise self.supervisor.failure or SystemExit(0)
         node = self.node
         if node is not None and node.failure is not None:
             raise node.failure

@@ -96,6 +96,12 @@ class PeerSupervisor:
         if is_first:
             self._log.note("leave", text)
 
+    def leave_for(self, failure: ResourceError, reason: str) -> None:
+        """Leave because of a limit, unless the peer is leaving anyway."""
+        if self.control.leave_reason is None:
+            self.failure = failure
+            self.leave(reason)
+
     def report_contribution(self, topic: str = "contributed") -> None:
         state = self.state()
         if state.steps or state.person_tokens:
@@ -151,8 +157,7 @@ class PeerSupervisor:
                 else:
                     wake_lock.hold()
             except ResourceError as exc:
-                self.failure = exc
-                self.leave("a resource limit was exceeded")
+                self.leave_for(exc, "a resource limit was exceeded")
             except (OSError, psutil.Error) as exc:
                 self._log.note("limits", f"could not read this machine's state, will retry: {exc}", level="warning")
             if now - reported_at >= REPORT_S and self.control.state == "training":

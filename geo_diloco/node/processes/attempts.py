@@ -17,6 +17,7 @@ from geo_diloco.errors import (
     LayoutError,
     ManifestError,
     ModelError,
+    QuotaError,
     RefusedError,
     UserError,
 )
@@ -65,6 +66,8 @@ class Attempts:
 
     def fail(self, failure: GeoDilocoError, folder: Path | None) -> float | None:
         """Return the seconds until the learner with this folder may start again, or None if it is given up."""
+        if isinstance(failure, QuotaError):  # the next process waits for the next day, which a job should not
+            return None if self._is_job else 0.0
         checkpoints = checkpoints_in(folder) if folder else set()
         is_steady = time.monotonic() - self._due_at >= STEADY_S
         if checkpoints - self._checkpoints or (is_steady and self._forgets):

@@ -44,7 +44,7 @@ class ProcessSupervisor:
     def retry(self, process: PeerProcess, failure: GeoDilocoError) -> bool:
         """Count a failure, and return whether another attempt follows."""
         wait_s = self.attempts.fail(failure, process.folder)
-        if wait_s is not None:
+        if wait_s:
             self._say(f"{failure} ({failure.code}); trying again in {wait_s:.0f} s")
         return wait_s is not None
 

@@ -229,10 +229,11 @@ async def enter(
     *,
     serves: bool = True,
     accept: Callable[[RunManifest], None] = lambda manifest: None,
+    watch: Callable[[TransferContext], None] = lambda transfers: None,
 ) -> JoinContext:
     """Find a peer of the run, and fetch the manifest and its assets. Retries indefinitely and logs why it waits.
 
-    `accept` may raise to refuse the run before anything is downloaded.
+    `accept` may raise to refuse the run before anything is downloaded. `watch` is called before the first request.
 
     Raises RefusedError if this release can't take part in the run, DirectoryError if the DHT daemon can't be started
     or there is nobody to ask, and RunOverError if no peer is found and the run is known to be finished.
@@ -258,6 +259,7 @@ async def enter(
         invite.run, log, own=run_dir.contacts, given=config.contacts, invited=invite.contacts, own_address=earlier
     )
     join = JoinContext(invite, run_dir, identity, log, directory, transfer_context_for(config, run_dir, log), book)
+    watch(join.transfers)
     known_relays(join.session).contacts = lambda: book.known.addresses
     try:
         async with join.until_refused():

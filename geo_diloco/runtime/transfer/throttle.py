@@ -1,7 +1,7 @@
 """Enforce bandwidth limits and the daily transfer quota.
 
-All transfers in one direction share a token bucket. A peer that reaches its quota stops mirroring but keeps training.
-Usage is persisted per UTC day, so a restart or a clock change does not reset it.
+All transfers in one direction share a token bucket. A server that reaches its quota stops mirroring, and a learner
+leaves. Usage is persisted per UTC day, so a restart or a clock change does not reset it.
 """
 
 from __future__ import annotations
@@ -141,6 +141,11 @@ class Quota:
         self._reset_if_new_day()
         return self._used
 
+    @property
+    def seconds_left(self) -> float:
+        """The time until the next day begins."""
+        return _DAY_S - self._clock() % _DAY_S
+
     def spend(self, size: int) -> None:
         self._reset_if_new_day()
         self._used += size
@@ -152,7 +157,7 @@ class Quota:
         """Return a message if today's quota is exhausted, and otherwise ""."""
         if not self.bytes_per_day or self.used < self.bytes_per_day:
             return ""
-        left_h = (_DAY_S - self._clock() % _DAY_S) / 3600
+        left_h = self.seconds_left / 3600
         return f"the quota of {self.bytes_per_day / 1e9:g} GB a day is used up for another {left_h:.1f} h"
 
     def save(self) -> None:

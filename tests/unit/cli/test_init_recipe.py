@@ -175,7 +175,7 @@ def test_the_traffic_of_a_long_run_counts_volunteers_who_come_and_go() -> None:
     assert direct > 8 * float(gigabytes) * 1e3 / 86400 and direct > published > 0
     assert "that is for learners that stay" not in said
     said = init(
-        "--device", "cpu", "--learners", "120", "--step-seconds", "300", "--tokens", "1B", "--syncer-link", "1mbit"
+        "--device", "cpu", "--learners", "120", "--step-seconds", "300", "--tokens", "1B", "--syncer-link", "100kbit"
     )[1]
     assert "that is for learners that stay" in said
 

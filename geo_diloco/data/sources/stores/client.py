@@ -251,6 +251,9 @@ def _total(response: aiohttp.ClientResponse) -> int | None:
 class RemoteFile(io.RawIOBase):
     """A seekable file over `fetch`. The read-ahead doubles while reads are sequential."""
 
+    bytes_fetched = 0
+    """By all such files of this process, which counts towards a learner's quota."""
+
     def __init__(self, size: int, retries: Retries) -> None:
         self.size, self._retries = size, retries
         self._position = self._begin = 0
@@ -280,6 +283,7 @@ class RemoteFile(io.RawIOBase):
             ahead = 2 * index if index == len(self._window) else 0
             count = min(max(_WINDOW_MIN, ahead, len(buffer)), _WINDOW_MAX, self.size - self._position)
             self._window = self._retries.call(lambda: self.fetch(self._position, count))
+            RemoteFile.bytes_fetched += len(self._window)
             self._begin, index = self._position, 0
         data = self._window[index : index + len(buffer)]
         buffer[: len(data)] = data

@@ -70,7 +70,7 @@ def test_the_url_adds_no_field_that_a_released_peer_would_refuse():
     assert Invite.parse(text).public_url == URL
     assert decode_fields(text).keys() == decode_fields(INVITE.to_string()).keys()
     with pytest.raises(InviteError, match="public URL"):
-        Invite.parse(encode_fields(decode_fields(text) | {"tls": {"public_url": "file:///etc"}}))
+        Invite.parse(encode_fields(decode_fields(text) | {"tls": {"public_url": "ftp://host/run"}}))
 
 
 def test_the_public_invite_has_no_secret_and_no_local_address():

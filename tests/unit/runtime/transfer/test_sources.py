@@ -36,7 +36,7 @@ class Net:
         self.asked: list[str] = []
         self.sources: list[Source] = []
 
-    async def fetch(self, transfers: TransferContext, sources: Sequence[Source], ref: BlobRef, store: BlobStore) -> int:
+    async def fetch(self, transfers, sources: Sequence[Source], ref: BlobRef, store: BlobStore, publisher="") -> int:
         self.sources = list(sources)
         failures: dict[str, TransferError] = {}
         for source in sorted(sources, key=lambda source: source.delay_s):
@@ -235,7 +235,7 @@ def test_a_download_leaves_a_silent_syncer_once_another_is_found(tmp_path, monke
     old, new = f"https://{BOB}@bob:1", f"https://{ANN}@ann:1"
 
     async def talk(pool, net, store):
-        async def fetch(transfers, sources, ref, store):
+        async def fetch(transfers, sources, ref, store, publisher):
             net.asked.append({source.url for source in sources})
             if len(net.asked) == 1:
                 await asyncio.Event().wait()
@@ -258,7 +258,7 @@ def test_a_download_leaves_a_silent_syncer_once_another_is_found(tmp_path, monke
 @pytest.mark.usefixtures("quick_to_abandon")
 def test_a_download_that_makes_progress_outlives_its_syncer(tmp_path, monkeypatch):
     async def talk(pool, net, store):
-        async def fetch(transfers, sources, ref, store):
+        async def fetch(transfers, sources, ref, store, publisher):
             net.asked.append(sources)
             progress = transfers.bandwidth.registry.begin(blob_name(ref), "down", 30)
             pool.set_presumed_syncer(f"https://{ANN}@ann:1")
@@ -330,7 +330,7 @@ def test_each_server_gives_two_large_updates_at_once(tmp_path: Path, monkeypatch
     async def talk(pool: SourcePool, net: Net, store: BlobStore) -> None:
         finish = asyncio.Event()
 
-        async def fetch(transfers: TransferContext, sources: Sequence[Source], *_: object) -> None:
+        async def fetch(transfers: TransferContext, sources: Sequence[Source], *_: object, publisher: str) -> None:
             net.asked.append(address_from_url(sources[0].url))
             await finish.wait()
 
@@ -368,7 +368,7 @@ def test_a_large_update_lets_the_one_before_it_go_ahead_on_a_slow_link(
         durations = [last_s, next_s, 0.0]
         starts = []
 
-        async def fetch(*_):
+        async def fetch(*_, publisher):
             starts.append(asyncio.get_running_loop().time())
             await asyncio.sleep(durations.pop(0))
 
