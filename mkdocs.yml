@@ -66,6 +66,7 @@ nav:
       - guides/exporting.md
   - Train across sites:
       - guides/pretraining.md
+      - guides/public-run.md
       - guides/running.md
       - guides/clusters.md
       - guides/networks.md

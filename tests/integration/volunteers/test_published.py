@@ -117,7 +117,8 @@ def test_a_public_run_outlives_its_bucket_a_damaged_file_and_its_founder(tmp_pat
         run.stop("standby")
         page = run.page()
         assert (page["state"], page["invite"], page["training"]) == ("finished", "", [])
-        assert sum(each["tokens"] for each in page["leaders"]) == pytest.approx(page["tokens"], rel=0.01)
+        assert sum(each["tokens"] for each in page["leaders"]) == page["tokens"]
+        assert {each["name"] for each in page["leaders"]} <= {"ada", "bob"}
         monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "another-machine"))
         said = run.run("late", "join", invite, "--run-dir", tmp_path / "late")
         assert f"the run is finished, and nobody serves it any more; its result is at {run.url}/index.html" in said
