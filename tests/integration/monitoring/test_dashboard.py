@@ -19,7 +19,7 @@ from geo_diloco.monitoring.health import Observation
 from geo_diloco.node import amend
 from geo_diloco.node.api.thread import NodeThread
 from geo_diloco.runtime.wire.invite import Invite
-from geo_diloco.runtime.wire.status import RunStatus
+from geo_diloco.runtime.wire.status import CreditInfo, PersonInfo, RunStatus
 from geo_diloco.tools.admin import dashboard
 from tests.fixtures.generate import MANIFEST
 from tests.support.browser import check_layout, expect, needs_chromium, open_page
@@ -267,3 +267,15 @@ def test_a_large_run_and_stale_data() -> None:
         observed.append(Observation(RunStatus.parse(earlier_release)))
         expect(page.locator("#loss-note")).to_contain_text("latest not finite")
         expect(page.locator("#loss")).to_contain_text("Chain entry")
+
+
+@pytest.mark.slow
+def test_the_leaderboard_shows_names_as_text_and_else_ids() -> None:
+    names = [MARKUP * 3, *[""] * 99]
+    leaders = [PersonInfo(id=f"{n:012x}", name=name, tokens=500 - n, machines=2) for n, name in enumerate(names)]
+    status = large_status().model_copy(update={"credit": CreditInfo(people=12_345, tokens=10_000, leaders=leaders)})
+    with serving(lambda: Observation(status)) as url, open_page(url) as page:
+        expect(page.locator("#leaders .name")).to_have_text([names[0], *(each.id for each in leaders[1:10])])
+        expect(page.locator("#leaders tr").first).to_contain_text("5%")
+        expect(page.locator("#people")).to_have_text("The first 10 of 12,345 people")
+        check_layout(page, "credit")

@@ -152,6 +152,12 @@ def test_credit_belongs_to_a_person_and_lasts(tmp_path):
         run.command("access", restored, "--show-name", NAME)
         shown = {ann: (NAME, 4), impostor: (NAME, 1), nameless: ("", 1)}
         peers.wait(lambda: leaders(run.status()) == shown, "a status with both names")
+        run.command("amend", restored, "--set", "commits=1")
+        assert peers.ended("later") == 0 and peers.stop("restored") == 0
+        assert "nobody in this run has" in run.command("access", restored, "--hide-name", "Zed", status=2)
+        run.command("access", restored, "--hide-name", ann)
+        names = {person: name for person, name, _, _ in run.exported(restored, "last-model")}
+        assert names == {ann: "", impostor: NAME, nameless: ""}
 
 
 def test_status_answers_while_join_downloads(tmp_path):
