@@ -170,9 +170,26 @@ def publish(run):
     assert len(list(folder.rglob("index.html"))) == (0 if is_group else 1)
 
 
+def waiting_list(run):
+    """A machine that finds the run full waits, and trains once the other has left."""
+    run.serve()
+    run.wait(run.syncers_status, "the syncer")
+    run.command("owner", "amend", run.founder, "--set", "places=1")
+    invite = run.invite if isinstance(run, RunOfGroup) else run.founder / "invite-learner.txt"
+    run.begin("ada", "join", invite, "--name", "ada", "--pace", 50)
+    run.wait_merges()
+    run.begin("bea", "join", invite, "--name", "bea", "--pace", 50)
+    run.wait_said("bea", "number 1 of 1 on the waiting list")
+    assert "places: 1, with 1 on the waiting list" in run.command("owner", "status", run.founder)
+    assert run.stop("ada") == 0
+    run.wait_merges()
+    assert run.syncers_status()["num_waiting"] == 0
+
+
 @pytest.mark.parametrize("kind", [SingleRun, RunOfGroup], ids=["single", "group"])
 @pytest.mark.parametrize(
-    "feature", [restart, standby_restart, at_login, doctor, start_json, detach_and_backup, ctrl_c, publish]
+    "feature",
+    [restart, standby_restart, at_login, doctor, start_json, detach_and_backup, ctrl_c, publish, waiting_list],
 )
 def test_feature(tmp_path, feature, kind):
     with kind(tmp_path) as run:
