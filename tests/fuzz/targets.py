@@ -40,7 +40,9 @@ from geo_diloco.runtime.net.relay import is_dialable
 from geo_diloco.runtime.storage import pieces
 from geo_diloco.runtime.wire import credentials, invite, places, relay, signed
 from geo_diloco.runtime.wire.authorization import Authorization
+from geo_diloco.runtime.wire.cache import CACHE_KEY_BYTES, CacheKey
 from geo_diloco.runtime.wire.identity import Identity, verify
+from geo_diloco.runtime.wire.published import PublishedBlob
 from geo_diloco.runtime.wire.urls import url_from_address
 from tests.fixtures.archives import read_all
 
@@ -260,6 +262,7 @@ _LAYOUT = layout_from_module(torch.nn.LayerNorm(2), num_fragments=2).to_json().e
 _CHUNK = chunks.encode_chunk([CorpusRecord("text", True), CorpusRecord(np.arange(4), False)])
 _TOKEN = "6" * 32
 _REGISTER = relay.Register.create(SIGNER, "secret", _TOKEN, run=RUN, process=_TOKEN, local=ADDRESS)
+_PUBLISHED = PublishedBlob("https://files.example/run/state/a", bytes(32), CacheKey.from_bytes(bytes(CACHE_KEY_BYTES)))
 _REMOTE = errors.RemoteProtocolError
 
 TARGETS = {
@@ -277,6 +280,7 @@ TARGETS = {
     "contacts": Target(contacts_from_json, _REMOTE, [Contacts((ADDRESS,), (MADDR,)).to_json()]),
     "relay": Target(_relay, _REMOTE, _relay_seeds()),
     "blob-headers": Target(_blob_headers, _REMOTE, [b"9000000 0-1,4-4 3000000-3000009 AAAA"]),
+    "published": Target(PublishedBlob.from_bytes, _REMOTE, [_PUBLISHED.to_bytes()]),
     "frame": Target(_frame, errors.FrameError, _FRAMES),
     "sparse-frame": Target(_sparse_frame, errors.FrameError, _SPARSE_PARTS),
     "manifest": Target(manifest_from_bytes, errors.ManifestError, _MANIFESTS),
