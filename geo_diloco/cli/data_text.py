@@ -58,7 +58,7 @@ def source_lines(manifest: RunManifest, sources: Sequence[SampledSource]) -> lis
 def _rows_text(source: SampledSource) -> str:
     """Count a source's rows. A text file is one document, whose end a sample may miss, so those are not estimated."""
     files, found = source.files, source.survey
-    if files.is_tokenised:
+    if all(each.format == "tokens" for each in files.train):
         return f"{len(files.train):,} token file{'s' * (len(files.train) != 1)}"
     if not found.is_exact and all(each.format == "text" for each in files.train):
         count, about = sum(each.extent > 0 for each in files.train), ""

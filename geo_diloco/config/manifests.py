@@ -121,6 +121,7 @@ _LIMITS: dict[type, dict[str, dict[str, Any]]] = {
     DataSpec: {
         **_SOURCE_LIMITS,
         "bos": {"description": "true or false"},
+        "end_token": {"ge": 0, "lt": 1 << 29, "description": "a token id"},
         "mix": {
             "strict": False,
             "max_length": SOURCES_MAX,
@@ -140,6 +141,7 @@ _LIMITS: dict[type, dict[str, dict[str, Any]]] = {
         "gradient_clip": {"ge": 0.0, "le": 1e6},
         "warmup_steps": {"ge": 0, "le": 10_000_000},
         "final_share": _SHARE,
+        "z_loss": _SHARE,
     },
     SyncSpec: {
         "num_fragments": {"ge": 1, "le": 1024},
@@ -505,6 +507,8 @@ def _script_conflicts(manifest: RunManifest) -> Iterator[tuple[str, Any, str]]:
         yield "data.own", manifest.data.own, '"script" in a run with [script]'
     unused = {
         "data.chat": manifest.data.chat,
+        "data.mask_documents": manifest.data.mask_documents,
+        "inner.z_loss": manifest.inner.z_loss,
         "evaluation.prompts": manifest.evaluation.prompts,
         "model.from_scratch": model.from_scratch,
         "model.continues_pretraining": model.continues_pretraining,
@@ -520,6 +524,8 @@ def _data_conflicts(manifest: RunManifest, *, founded: bool) -> Iterator[tuple[s
         yield "data.leased_shares", data.leased_shares, "nothing: `start` writes it"
     if manifest.sync.lockstep and (data.chat or data.mix):
         yield "sync.lockstep", True, "false with [data.chat] or [[data.mix]]"
+    if data.mask_documents and data.chat:
+        yield "data.mask_documents", True, "nothing beside [data.chat], whose examples are always kept apart"
     if data.own and (data.source != "stdlib" or data.mix or data.serve or manifest.sync.lockstep):
         yield "data.own", data.own, "nothing beside data.source, data.serve, [[data.mix]] or sync.lockstep"
     if data.chat and data.source == "stdlib" and not (data.mix or data.own):

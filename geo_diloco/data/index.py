@@ -116,7 +116,7 @@ class FileList(_Stored):
 
     @property
     def is_tokenised(self) -> bool:
-        return all(file.format == "tokens" for file in self.train)
+        return all(file.holds_tokens for file in self.train)
 
     @property
     def is_token_shards(self) -> bool:

@@ -148,9 +148,10 @@ def survey(files: FileList, spec: DataSpec, encoder: Encoder, *, length: int, bu
     records, empty, read_scale = _read_sample(files, spec.seed, budget)
     content = sum(len(each.content) for each in records)
     step = max(1, round(content / budget))
+    are_rows = all(each.is_table for each in files.train)
     common: dict[str, Any] = {
         "is_exact": read_scale == step == 1,
-        "rows": round(read_scale * sum(each.ends for each in records)),
+        "rows": round(read_scale * sum(each.ends or are_rows for each in records)),
         "empty": round(read_scale * empty),
         "is_filtered": any(each.is_filtered for each in files.train),
         "answer_if": next((each.reading.rows.answer_if for each in files.train if each.reading), None),

@@ -11,6 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from geo_diloco.data.sources import Conversation, CorpusRecord
+from geo_diloco.data.sources.formats.text import WORD_GAPS
 from geo_diloco.data.tokenizer_files import load_tokenizer, open_tokenizer
 from geo_diloco.data.tokenizer_pool import Encoding, TokenizerPool, tokenise
 from geo_diloco.errors import DataError
@@ -20,7 +21,12 @@ BATCH_CHARACTERS = 1 << 16
 """A tokenizer needs about a hundred times its input in memory, so longer documents are split."""
 WORKER_BATCH_CHARACTERS = 1 << 19
 """A worker is idle between batches, and tokenises one text at a time, so its batches are larger."""
-_WORD_GAP = re.compile(r"(?<=\S) (?=\S)")
+_RELEASED_GAPS = [re.compile(r"(?<=\S) (?=\S)")]
+_GAPS = list(map(re.compile, WORD_GAPS))
+_LEAD = "a"
+"""Stands for the text before a cut. Without it, some tokenizers would add a space, as at the start of a document."""
+
+_Gaps = list[re.Pattern[str]]
 
 
 class Encoder:
@@ -33,6 +39,8 @@ class Encoder:
         """
         self.on_progress: Callable[[str], None] = lambda text: None
         """Called after the first batch, and then each time the total has doubled, from a million tokens on."""
+        self.continues_text = False
+        """Whether the pieces of a long text give the ids of the whole. Runs before `READING_REVISION` 1 differ."""
         self._total = self._report_at = 0
         self._tokenizer = tokenizer
         self._pool: TokenizerPool | None = None
@@ -62,6 +70,13 @@ class Encoder:
         tokens = np.concatenate([np.empty(0, dtype), *(np.asarray(each, dtype) for each in self._parts(records))])
         self._check_vocabulary(tokens)
         return tokens
+
+    def stream(self, records: Iterable[CorpusRecord]) -> Iterator[NDArray[np.uint32]]:
+        """Yield the result of `encode` in pieces."""
+        for part in self._parts(records):
+            tokens = np.asarray(part, np.uint32)
+            self._check_vocabulary(tokens)
+            yield tokens
 
     def count(self, records: Iterable[CorpusRecord]) -> int:
         """Return the number of tokens of text records."""
@@ -95,8 +110,9 @@ class Encoder:
     def _parts(self, records: Iterable[CorpusRecord]) -> Iterator[Any]:
         begins_document = True
         has_workers = self.concurrency > 1
-        for batch in _batches(records, WORKER_BATCH_CHARACTERS if has_workers else BATCH_CHARACTERS):
-            encoded = iter(self._encode_texts([each.content for each in batch if isinstance(each.content, str)]))
+        characters = WORKER_BATCH_CHARACTERS if has_workers else BATCH_CHARACTERS
+        for batch in _batches(records, characters, _GAPS if self.continues_text else _RELEASED_GAPS):
+            encoded = self._encode_batch(batch, begins_document)
             for content, ends in batch:
                 if isinstance(content, Conversation):
                     raise DataError("this run trains on plain text, and its data holds conversations; use text here")
@@ -117,6 +133,25 @@ class Encoder:
                 f"the data has token id {tokens.max()}, but the model has only {self._vocabulary} tokens; remove "
                 "that token from the data, or if the model is built from model.config, raise its vocab_size"
             )
+
+    def _encode_batch(self, batch: list[CorpusRecord], begins_document: bool) -> Iterator[Any]:
+        """Yield the tokens of each text. One that begins at a gap in a document is tokenised after `_LEAD`."""
+        may_lead = self.continues_text and self._tokenizer is not None
+        texts = []
+        for content, ends in batch:
+            if isinstance(content, str):
+                follows_gap = may_lead and not begins_document and not content[:1].isalnum()
+                texts.append((_LEAD * follows_gap, content))
+            begins_document = ends
+        encoded = self._encode_texts([lead + text for lead, text in texts])
+        lead_ids = list(self._encode_texts([_LEAD])[0]) if any(lead for lead, _ in texts) else []
+        for (lead, text), ids in zip(texts, encoded, strict=True):
+            if not lead:
+                yield ids
+            elif list(ids[: len(lead_ids)]) == lead_ids:
+                yield ids[len(lead_ids) :]
+            else:
+                yield self._encode_texts([text])[0]
 
     def _encode_texts(self, texts: list[str]) -> Any:
         if self._tokenizer is None or not texts:
@@ -146,11 +181,11 @@ def windows(tokens: NDArray[Any], length: int, *, from_end: bool = False) -> NDA
     return (tokens[rest:] if from_end else tokens[: len(tokens) - rest]).reshape(-1, length)
 
 
-def _batches(records: Iterable[CorpusRecord], characters: int) -> Iterator[list[CorpusRecord]]:
+def _batches(records: Iterable[CorpusRecord], characters: int, gaps: _Gaps) -> Iterator[list[CorpusRecord]]:
     batch: list[CorpusRecord] = []
     size = 0
     for record in records:
-        for piece in _split(record):
+        for piece in _split(record, gaps):
             batch.append(piece)
             size += len(piece.content)
             if size >= characters:
@@ -159,11 +194,12 @@ def _batches(records: Iterable[CorpusRecord], characters: int) -> Iterator[list[
     yield batch
 
 
-def _split(record: CorpusRecord) -> Iterator[CorpusRecord]:
-    """Split a long text before a space between two words, where tokenizers split anyway."""
+def _split(record: CorpusRecord, gaps: _Gaps) -> Iterator[CorpusRecord]:
+    """Split a long text at the first kind of gap that it has."""
     text, start = record.content, 0
     while isinstance(text, str) and len(text) - start > 2 * BATCH_CHARACTERS:
-        gap = _WORD_GAP.search(text, start + BATCH_CHARACTERS, start + 2 * BATCH_CHARACTERS)
+        found = (each.search(text, start + BATCH_CHARACTERS, start + 2 * BATCH_CHARACTERS) for each in gaps)
+        gap = next(filter(None, found), None)
         stop = start + BATCH_CHARACTERS if gap is None else gap.start()
         yield CorpusRecord(text[start:stop], False)
         start = stop

@@ -316,6 +316,15 @@ class DataSpec:
     """Weighted sources, in place of `source`."""
     own: Literal["files", "script"] | None = field(default=None, metadata=OPTIONAL)
     """The run has no corpus: each learner reads its own `--data-dir`, or is a script with its own loader."""
+    mask_documents: bool = field(default=False, metadata=OPTIONAL, repr=False)
+    """The documents in a sequence of plain text do not attend to each other."""
+    end_token: int | None = field(default=None, metadata=OPTIONAL, repr=False)
+    """The id that ends a tokenised document, in place of the tokenizer's. `start` writes it for `mask_documents`."""
+
+    @property
+    def has_masks(self) -> bool:
+        """Whether a batch says more than its token ids."""
+        return self.chat is not None or self.mask_documents
 
     @property
     def own_rows(self) -> tuple[RowSpec, ...]:
@@ -365,6 +374,10 @@ class InnerSpec:
     """The final learning rate as a fraction of the initial one. If a learner takes fewer than about 2,000 steps, 0.5 is
     better (see the decay part of `benchmarks/study`).
     """
+    z_loss: float = field(default=0.0, metadata=OPTIONAL, repr=False)
+    """Add this multiple of the mean squared log-sum-exp of the logits to the training loss."""
+    decay_embeddings: bool = field(default=True, metadata=OPTIONAL, repr=False)
+    """Apply `weight_decay` to the embedding tables too."""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -7,6 +7,7 @@ import os
 from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
 from dataclasses import replace
+from functools import cache, partial
 from pathlib import Path
 
 from torch import nn
@@ -17,12 +18,14 @@ from geo_diloco.data.chat.template import install_template, read_templates
 from geo_diloco.data.index import FileList
 from geo_diloco.data.sources import Corpus, DataFile, Location, discover, is_remote
 from geo_diloco.data.sources.advice import DataAdvice
-from geo_diloco.data.sources.context import Released
+from geo_diloco.data.sources.context import READING_REVISION, Released, SpecialTokens
+from geo_diloco.data.sources.discovery import holds_token_files
 from geo_diloco.data.tokenizer import Encoder, load_encoder
-from geo_diloco.data.tokenizer_files import load_tokenizer
+from geo_diloco.data.tokenizer_files import load_tokenizer, open_tokenizer
 from geo_diloco.errors import DataError, ModelError
 from geo_diloco.manifest import CHAT_REVISION, ChatSpec, DataSpec, RunManifest
 from geo_diloco.models.builder import GENERATION_CONFIG, shared_skeleton, vocabulary_of
+from geo_diloco.models.hub import tokenizer_source
 from geo_diloco.models.isolation import is_recurrent, isolates, may_isolate
 
 Note = Callable[[str], None]
@@ -37,10 +40,16 @@ def list_files(
     released: Released | None = None,
     advice: DataAdvice | None = None,
     lent: LentFolder | None = None,
+    assets: Path | None = None,
+    revision: int = READING_REVISION,
 ) -> FileList:
-    """List the files of a source that the user chose, and report what is left out or inferred."""
-    vocabulary = vocabulary_of(manifest.model)
-    corpus = discover(Location(source, lent=lent), part, vocabulary=vocabulary, released=released, advice=advice)
+    """List the files of a source that the user chose, and report what is left out or inferred.
+
+    Without `assets`, the manifest must be the user's own, since its tokenizer may be opened by name.
+    """
+    special = cache(partial(special_tokens, manifest, assets))
+    find = partial(discover, vocabulary=vocabulary_of(manifest.model), revision=revision, special_tokens=special)
+    corpus = find(Location(source, lent=lent), part, released=released, advice=advice)
     for line in corpus.notes:
         note(line)
     files = FileList.of(corpus)
@@ -53,12 +62,46 @@ def list_files(
         )
     described = replace(part, source=part.test_source, rows=part.rows or files.descriptions())
     completes_log = advice is not None and any(each.answer_if for each in part.rows)
-    test = discover(
-        Location(part.test_source), described, vocabulary=vocabulary, advice=advice if completes_log else None
-    )
+    test = find(Location(part.test_source), described, advice=advice if completes_log else None)
     for line in (*test.notes, f"{Path(part.test_source).name}: the held-out loss is measured on these rows"):
         note(line)
     return _with_test_files(files, test)
+
+
+def special_tokens(manifest: RunManifest, assets: Path | None) -> SpecialTokens:
+    """The end token is `data.end_token`, or else the tokenizer's, or else that of the model's config."""
+    data = manifest.data
+    if data.tokenizer == "bytes":
+        config = manifest.model.config or {}
+        stated = (config.get("text_config") or {}).get("eos_token_id", config.get("eos_token_id"))
+        first = next(iter(stated), None) if isinstance(stated, list | tuple) else stated
+        special = SpecialTokens(first if type(first) is int and first >= 0 else None)
+    elif assets is None:
+        special = SpecialTokens.of(open_tokenizer(data.tokenizer, tokenizer_source(manifest).revision))
+    else:
+        special = SpecialTokens.of(load_tokenizer(assets / "tokenizer"))
+    return special if data.end_token is None else SpecialTokens(data.end_token, frozenset({data.end_token}))
+
+
+def prepare_masks(manifest: RunManifest, assets: Path, model: nn.Module | None = None) -> RunManifest:
+    """Check that the run can keep its documents apart, if it is meant to, and write down the token that ends them."""
+    data = manifest.data
+    if not data.mask_documents:
+        return manifest
+    is_raw_text = data.tokenizer == "bytes" and not all(map(holds_token_files, data.parts()))
+    end = data.end_token if is_raw_text else special_tokens(manifest, assets).end
+    if end is None:
+        raise DataError(
+            "data.mask_documents needs a token that ends each document, and this run has none",
+            remedy="name a tokenizer with an end token, set data.end_token to its id, or remove data.mask_documents",
+        )
+    if model is not None:
+        is_able = isolates(model)
+    else:
+        is_able = manifest.model.factory is not None or not is_recurrent(shared_skeleton(manifest.model))
+    if not is_able:
+        raise ModelError("this model lets packed documents attend to each other", remedy="remove data.mask_documents")
+    return replace(manifest, data=replace(data, end_token=end))
 
 
 def _with_test_files(files: FileList, test: Corpus) -> FileList:
@@ -85,6 +128,8 @@ def prepare_chat(manifest: RunManifest, assets: Path, note: Note, model: nn.Modu
         raise DataError(
             "instruction data needs a model with a tokenizer; name one with `init --model`, or set data.tokenizer"
         )
+    if data.mask_documents:
+        raise DataError("conversations are kept apart without data.mask_documents", remedy="remove that key")
     if manifest.sync.lockstep:
         raise DataError("instruction data can't be trained on in lockstep; remove sync.lockstep")
     folder = assets / "tokenizer"
@@ -117,12 +162,15 @@ def _stop_generation_at(token: int | None, path: Path) -> None:
             path.write_text(json.dumps(config | {"eos_token_id": [*known, token]}, indent=2) + "\n", "utf-8")
 
 
-def run_encoder(manifest: RunManifest, assets: Path | None) -> Encoder:
+def run_encoder(manifest: RunManifest, assets: Path | None, revision: int = READING_REVISION) -> Encoder:
     """Return the encoder of a run. A chat run always has `assets`. The caller closes it."""
     spec, vocabulary = manifest.data, vocabulary_of(manifest.model)
     if spec.chat is None:
-        return load_encoder(spec, assets, vocabulary)
-    if assets is None:
+        encoder = load_encoder(spec, assets, vocabulary)
+    elif assets is None:
         raise DataError("this chat run has no tokenizer among its files; tell the run's owner")
-    folder = assets / "tokenizer"
-    return ChatEncoder(load_tokenizer(folder), read_templates(folder), spec, vocabulary=vocabulary)
+    else:
+        folder = assets / "tokenizer"
+        encoder = ChatEncoder(load_tokenizer(folder), read_templates(folder), spec, vocabulary=vocabulary)
+    encoder.continues_text = revision >= 1
+    return encoder

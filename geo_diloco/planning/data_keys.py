@@ -68,7 +68,9 @@ def data_keys(request: RunRequest) -> dict[str, object]:
 
 
 def source_path(source: str) -> str:
-    return str(EXAMPLE_CHATS) if source == EXAMPLE and not os.path.exists(source) else source
+    from geo_diloco.data.sources.stores.local import with_megatron_suffix  # slow to import
+
+    return str(EXAMPLE_CHATS) if source == EXAMPLE and not os.path.exists(source) else with_megatron_suffix(source)
 
 
 def _formats(given: Mapping[str, Any]) -> dict[str, object]:

@@ -11,6 +11,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from geo_diloco.data.chat.packing import PADDING, START, TOKEN, TRAINED
+from geo_diloco.errors import DataError
 from geo_diloco.manifest import DataSpec
 
 IGNORED = -100
@@ -75,7 +76,18 @@ Batch: TypeAlias = Tensor | MaskedBatch
 
 def as_batch(rows: Tensor, spec: DataSpec) -> Batch:
     """Interpret the sequences that a run's data source gave."""
+    if spec.mask_documents:
+        return _with_documents_apart(rows, spec.end_token)
     return rows if spec.chat is None else MaskedBatch(rows, bool(spec.chat.packing))
+
+
+def _with_documents_apart(rows: Tensor, end_token: int | None) -> MaskedBatch:
+    """A document's first token is not trained on, since nothing of that document precedes it."""
+    if end_token is None:
+        raise DataError("outside a real run, data.mask_documents needs data.end_token; set it to that token's id")
+    is_start = torch.ones_like(rows, dtype=torch.bool)
+    is_start[:, 1:] = rows[:, :-1] == end_token
+    return MaskedBatch(rows | torch.where(is_start, START, TRAINED), is_packed=True)
 
 
 def at_full_length(batch: Batch) -> Batch:

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Literal
+from typing import Any, Literal, NamedTuple
 
 from geo_diloco.data.sources.advice import DataAdvice
 from geo_diloco.data.sources.files import Notes
@@ -12,6 +13,24 @@ from geo_diloco.manifest import DataSpec
 
 Released = Literal["0.1", "0.3", "0.6"]
 """The first release with the rules that a stored run follows, if it states no description of its rows."""
+READING_REVISION = 1
+"""The version of the rules that turn files into tokens. A run keeps its own.
+
+Revision 1 reads MDS and the masks of token rows, leaves out other loaders' indexes, adds missing end tokens, and cuts
+long texts where tokenizers do.
+"""
+
+
+class SpecialTokens(NamedTuple):
+    """The token that ends a document, and all of the tokenizer's special tokens if there is a tokenizer."""
+
+    end: int | None
+    ids: frozenset[int] | None = None
+
+    @classmethod
+    def of(cls, tokenizer: Any) -> SpecialTokens:
+        added = (index for index, token in tokenizer.added_tokens_decoder.items() if token.special)
+        return cls(tokenizer.eos_token_id, frozenset({*tokenizer.all_special_ids, *added}))
 
 
 @dataclass(frozen=True)
@@ -25,6 +44,14 @@ class Context:
     released: Released | None = None
     advice: DataAdvice | None = None
     """Given by `init`, which also completes the descriptions that it will write down."""
+    revision: int = READING_REVISION
+    special_tokens: Callable[[], SpecialTokens] | None = None
+    """Called only for tokenised documents, since it may load a tokenizer. Without it, no end token is added."""
+
+    @property
+    def is_revised(self) -> bool:
+        """Whether the rules of `READING_REVISION` 1 apply."""
+        return self.released is None and self.revision >= 1
 
     @property
     def legacy(self) -> bool:

@@ -5,16 +5,18 @@ from __future__ import annotations
 import os
 import re
 from collections import Counter
+from collections.abc import Callable
 from contextlib import closing
 from dataclasses import replace
 from itertools import groupby
 
 from geo_diloco.data.sources import workbooks
 from geo_diloco.data.sources.advice import Alternative, DataAdvice, DataRefusal
-from geo_diloco.data.sources.context import Context, Released
+from geo_diloco.data.sources.context import READING_REVISION, Context, Released, SpecialTokens
 from geo_diloco.data.sources.fields import NoTextError
 from geo_diloco.data.sources.files import Corpus, DataFile, Notes, check_encoding, printable
 from geo_diloco.data.sources.guessing.logs import collect_members, doubt_plain_text
+from geo_diloco.data.sources.loaders import check_most_is_read, commonest_ending, without_loader_files
 from geo_diloco.data.sources.location import Location
 from geo_diloco.data.sources.probing import probe
 from geo_diloco.data.sources.selection import TAR_SUFFIX, is_hidden, parse_name, select, without_app_files
@@ -37,11 +39,13 @@ def discover(
     vocabulary: int | None = None,
     released: Released | None = None,
     advice: DataAdvice | None = None,
+    revision: int = READING_REVISION,
+    special_tokens: Callable[[], SpecialTokens] | None = None,
 ) -> Corpus:
     """The data files of a source, sorted by name. Raises DataError.
 
     If `location` is a local folder that stands in for `spec.source`, the glob of `spec.source` applies to it.
-    `vocabulary` is the number of token ids that the model accepts. For `released` and `advice`, see `Context`.
+    `vocabulary` is the number of token ids that the model accepts. For the other arguments, see `Context`.
     """
     try:
         check_encoding(spec.encoding or "utf-8")
@@ -51,7 +55,7 @@ def discover(
     if advice is not None:
         advice.messages.clear()
     with closing(Opener(location)) as opener:
-        context = Context(opener, spec, vocabulary, notes, released, advice)
+        context = Context(opener, spec, vocabulary, notes, released, advice, revision, special_tokens)
         files, pattern = _list(context)
         heldout: list[DataFile] = []
         if location.store.single and len(files) == 1:
@@ -71,7 +75,7 @@ def discover(
         reasons = "; ".join(notes.lines()) or "no files found"
         raise DataError(
             f"{printable(location.source)}: no training data ({reasons}); name a file, folder or glob with text, JSON, "
-            "JSON Lines, CSV, Parquet, Arrow or token files"
+            "JSON Lines, CSV, Parquet, Arrow, MDS or token files"
         )
     if spec.rows and not any(each.guessed for each in spec.rows) and not all(file.is_table for file in train):
         notes.add(location.source, "the description of the rows does not apply to files without columns")
@@ -82,7 +86,7 @@ def discover(
 
 
 def holds_token_files(spec: DataSpec) -> bool:
-    """Judge by the names of its files whether one source is tokenised already. False if it can't be listed."""
+    """Judge by its files' names or its first table whether a source is tokenised. False if it can't be listed."""
     if spec.own is not None:
         return spec.token_dtype is not None
     try:
@@ -90,9 +94,12 @@ def holds_token_files(spec: DataSpec) -> bool:
             context = Context(opener, spec, None, Notes(), None, None)
             files, pattern = _list(context)
             train = files if len(files) == 1 else _select(context, files, pattern)[0]
+            formats = {parse_name(file.path).format for file in train}
+            if len(formats) != 1 or formats <= {"tokens", "text", "csv", None}:
+                return formats == {"tokens"}
+            return probe(context, train[0]).holds_tokens
     except DataError:
         return False
-    return {parse_name(file.path).format for file in train} == {"tokens"}
 
 
 def _select(context: Context, files: list[DataFile], pattern: str) -> tuple[list[DataFile], list[DataFile]]:
@@ -101,22 +108,22 @@ def _select(context: Context, files: list[DataFile], pattern: str) -> tuple[list
         wants_log = any(each.answer_if for each in context.spec.own_rows)
         collect_members(context, files)
         files, logs = without_app_files(files, context.notes, wants_log=wants_log)
-    return select(files, context.notes, pattern=pattern, legacy=context.legacy, logs=logs)
+    train, heldout = select(files, context.notes, pattern=pattern, legacy=context.legacy, logs=logs)
+    if context.is_revised and not pattern:
+        check_most_is_read(context, files, [*train, *heldout])
+    return train, heldout
 
 
 def _globs(location: Location, files: list[DataFile], pattern: str) -> list[Alternative]:
     """Offer the documents of a folder by themselves, if they are more than a remark beside its tables."""
-    sizes: Counter[str] = Counter()
-    for file in files:
-        if (name := parse_name(file.path)).format == "text" and file.member is None:
-            sizes[file.name[len(name.stem) :]] += file.extent
-    if pattern or location.store.single or not sizes:
+    texts = [file for file in files if parse_name(file.path).format == "text" and file.member is None]
+    if pattern or location.store.single or not texts:
         return []
-    suffix, size = sizes.most_common(1)[0]
+    ending, glob = commonest_ending(texts)
+    size = sum(file.extent for file in texts if file.name.endswith(ending))
     if size < _DOCUMENT_SHARE_MIN * sum(file.extent for file in files):
         return []
-    glob = "**/" * any("/" in file.name for file in files) + f"*{suffix}"
-    return [Alternative(f"train on the {suffix} files alone", {"glob": (location.source, glob)})]
+    return [Alternative(f"train on the {ending} files alone", {"glob": (location.source, glob)})]
 
 
 def _of_one_kind(
@@ -173,8 +180,13 @@ def _list(context: Context) -> tuple[list[DataFile], str]:
         if workbooks.is_workbook(name) and context.released is None and f"{parse_name(name).stem}.csv" in sizes:
             notes.add(name, "left out: also present as CSV")
             continue
+        if parse_name(name).format == "mds" and not context.is_revised:
+            notes.add(name, "left out: this run is older than the reader of MDS")
+            continue
         with context.opener.reporting(file):
             files += [file] if is_hidden(name) else _expanded(context, file)
+    if context.is_revised:
+        files = without_loader_files(context, files, is_whole=not pattern)
     return files, pattern
 
 

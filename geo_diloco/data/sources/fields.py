@@ -49,7 +49,8 @@ def kind_of(value: Any) -> Kind:
     if isinstance(value, list):
         if isinstance(value[0], dict) and is_message(value[0]):
             return "chat"
-        return "tokens" if all(type(each) is int and 0 <= each < 1 << 32 for each in value) else "other"
+        are_ids = set(map(type, value)) == {int} and min(value) >= 0 and max(value) < 1 << 32
+        return "tokens" if are_ids else "other"
     return "text" if isinstance(value, str) else "other"
 
 

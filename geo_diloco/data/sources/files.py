@@ -15,8 +15,10 @@ from geo_diloco.manifest import RowSpec
 
 RECORD_BYTES_MAX = 128 << 20
 SEEK_POINTS_MAX = 1024
+AT_WORDS = "<words>"
+"""The `field` of a text file that is cut between words. Earlier releases would refuse a key of its own."""
 
-Format = Literal["text", "jsonl", "json", "csv", "parquet", "arrow", "tokens", "whatsapp"]
+Format = Literal["text", "jsonl", "json", "csv", "parquet", "arrow", "mds", "tokens", "whatsapp"]
 Compression = Literal["gzip", "zstd", "bz2", "xz"]
 
 
@@ -34,6 +36,7 @@ def check_encoding(name: str) -> str:
 
 
 _Count = Annotated[int, Field(ge=0, le=1 << 50)]
+_TokenId = Annotated[int, Field(ge=0, lt=1 << 31)]
 _Names = Annotated[tuple[str, ...], Field(max_length=64)]
 _Encoding = Annotated[str, Field(max_length=40), AfterValidator(check_encoding)]
 
@@ -71,6 +74,19 @@ class Columns(BaseModel):
     """Each mark of quality that the first rows share, with its value. A row with another value is an error."""
 
 
+class TokenRows(BaseModel):
+    """How a row of token ids becomes a document."""
+
+    model_config = ConfigDict(frozen=True, extra="forbid")
+
+    mask: str | None = None
+    """The column whose zeros mark the positions to drop."""
+    padding: _TokenId | None = None
+    """The token to drop from both ends."""
+    end: _TokenId | None = None
+    """The token to add, unless the document ends with it."""
+
+
 class RowReading(BaseModel):
     """All that decides the records of a file's rows."""
 
@@ -90,6 +106,8 @@ class RowReading(BaseModel):
     """If set, a log loses its notices, and is cut at replies and at longer pauses (`rows/conversations.py`)."""
     joins_calls: bool | None = Field(default=None, exclude_if=_is_unset)
     """Whether tool calls belong to an assistant's turn that directly precedes them."""
+    tokens: TokenRows | None = Field(default=None, exclude_if=_is_unset)
+    """Set if `rows.text_field` holds token ids."""
 
 
 class DataFile(BaseModel):
@@ -117,7 +135,7 @@ class DataFile(BaseModel):
     fallback: _Encoding | None = None
     """The encoding to use where `encoding` fails. With "utf-8", invalid bytes become U+FFFD."""
     field: str = "text"
-    """Column or key that holds the text, unless `reading` or `columns` is set."""
+    """Column or key that holds the text, unless `reading` or `columns` is set. A text file may have `AT_WORDS`."""
     reading: RowReading | None = Field(default=None, exclude_if=_is_unset)
     columns: Columns | None = Field(default=None, exclude_if=_is_unset)
     delimiter: Literal[",", "\t", ";", "|", "\n"] = ","
@@ -137,6 +155,8 @@ class DataFile(BaseModel):
     dtype: Annotated[str, Field(pattern=r"^[<>|][iu][1248]$")] = "<u2"
     seek_points: Annotated[tuple[_Count, ...], Field(max_length=SEEK_POINTS_MAX)] = ()
     """Byte offsets of rows in a large CSV, JSON or Arrow file."""
+    end_token: _TokenId | None = Field(default=None, exclude_if=_is_unset)
+    """The token to add after each document of a Megatron file, unless the document ends with it."""
 
     @property
     def path(self) -> str:
@@ -157,6 +177,10 @@ class DataFile(BaseModel):
     @property
     def is_table(self) -> bool:
         return self.format not in ("text", "tokens")
+
+    @property
+    def holds_tokens(self) -> bool:
+        return self.format == "tokens" or (self.reading is not None and self.reading.tokens is not None)
 
     @property
     def is_filtered(self) -> bool:

@@ -69,7 +69,7 @@ class Reader:
                 if len(self._shards) >= OPEN_SHARDS_MAX:
                     self._shards.popitem()[1].close()
                 self._shards[file.name] = self._opener.location.open(file.name, file.size)
-            return tokens.read_ids(self._shards[file.name], file, start, stop)
+            return tokens.read_ids(self._opener, self._shards[file.name], file, start, stop)
 
     def _seek(self, file: DataFile, start: int) -> _Pass:
         if self._pass is None or not self._pass.leads_to(file, start):

@@ -17,6 +17,7 @@ _SUFFIXES: dict[Format, str] = {
     "csv": "csv tsv tab psv",
     "parquet": "parquet parq pq",
     "arrow": "arrow arrows feather ipc",
+    "mds": "mds",
     "tokens": "bin npy ds",
 }
 _FORMATS = {suffix: name for name, suffixes in _SUFFIXES.items() for suffix in suffixes.split()}
@@ -63,9 +64,13 @@ def is_hidden(path: str) -> bool:
     return bool(_HIDDEN.search(path))
 
 
+def is_metadata(path: str) -> bool:
+    return bool(_METADATA.fullmatch(path.rpartition("/")[2]))
+
+
 def is_training_file(path: str) -> bool:
     """False for hidden files, cards, metadata, and validation or test splits, judged by this relative path alone."""
-    if is_hidden(path) or _METADATA.fullmatch(path.rpartition("/")[2]):
+    if is_hidden(path) or is_metadata(path):
         return False
     name = parse_name(path)
     return name.suffix in _CODE_SUFFIXES or Splits([]).of(name.stem, prose=name.format in ("text", None)) == "train"
@@ -116,7 +121,7 @@ def select(
         return names[path].format == "tokens"
 
     drop("hidden", is_hidden)
-    drop("card, licence or metadata", lambda path: _METADATA.fullmatch(path.rpartition("/")[2]))
+    drop("card, licence or metadata", is_metadata)
     drop("empty", lambda path: not kept[path].extent)
     asked = {parse_name(pattern).suffix} - {""}
     if size(lambda path: not names[path].suffix) > size(lambda path: names[path].format):

@@ -17,6 +17,8 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from typing import IO, Any
 
+import zstandard
+
 from geo_diloco.data.sources import workbooks
 from geo_diloco.data.sources.advice import Alternative, DataRefusal
 from geo_diloco.data.sources.files import Compression, DataFile, SourceUnavailable, printable
@@ -29,9 +31,14 @@ _MAGIC: dict[Compression, re.Pattern[bytes]] = {
     "bz2": re.compile(rb"BZh[1-9](1AY&SY|\x17rE8P)"),
     "xz": re.compile(rb"\xfd7zXZ\x00"),
 }
-_ARCHIVE_ERRORS = (zlib.error, lzma.LZMAError, zipfile.BadZipFile, tarfile.TarError)
+_ARCHIVE_ERRORS = (zlib.error, lzma.LZMAError, zstandard.ZstdError, zipfile.BadZipFile, tarfile.TarError)
 _READ_ERRORS = (OSError, EOFError, ValueError, KeyError, RuntimeError, *_ARCHIVE_ERRORS)
 UNPACKED_TARS_MAX = 64
+ZSTD_WINDOW_MAX = 1 << 31
+"""The window of `zstd --long=31`. Reading a file takes as much memory as its window, or its content if that is less."""
+_ARROW_WINDOW_MAX = 1 << 27
+_ZSTD_FEED_BYTES = 1024
+"""This much input gives at most 32 MiB."""
 
 
 class FormatError(Exception):
@@ -88,9 +95,12 @@ class _Forward(io.RawIOBase):
     def readable(self) -> bool:
         return True
 
-    def readinto(self, buffer: Any) -> int:
+    def peek(self) -> memoryview:
         self._rest = self._rest or memoryview(self._read(1 << 16))
-        count = min(len(buffer), len(self._rest))
+        return self._rest
+
+    def readinto(self, buffer: Any) -> int:
+        count = min(len(buffer), len(self.peek()))
         buffer[:count], self._rest = self._rest[:count], self._rest[count:]
         return count
 
@@ -106,7 +116,30 @@ class _Borrowed(_Forward):
         return count
 
 
+def _has_long_window(stream: _Forward) -> bool:
+    try:
+        return zstandard.get_frame_parameters(stream.peek()).window_size > _ARROW_WINDOW_MAX
+    except zstandard.ZstdError:
+        return False
+
+
+def _zstd_pieces(stream: _Forward) -> Iterator[bytes]:
+    """Decompress frames whose window is too long for pyarrow."""
+    decompressor = zstandard.ZstdDecompressor(max_window_size=ZSTD_WINDOW_MAX)
+    frame = decompressor.decompressobj()
+    while data := (frame.unused_data if frame.eof else b"") or stream.read(_ZSTD_FEED_BYTES):
+        if frame.eof:
+            frame = decompressor.decompressobj()
+        if piece := frame.decompress(data):
+            yield piece
+    if not frame.eof:
+        raise EOFError("the compressed data ends early")
+
+
 def _decompressor(stream: Any, compression: Compression) -> Any:
+    if compression == "zstd" and _has_long_window(stream):
+        pieces = _zstd_pieces(stream)
+        return io.BufferedReader(_Forward(lambda _: next(pieces, b"")))
     if compression == "zstd":
         import pyarrow  # zstandard's reader accepts a truncated file without an error
 

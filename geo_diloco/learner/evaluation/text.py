@@ -6,6 +6,7 @@ import math
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing
 from dataclasses import dataclass
+from functools import cache, partial
 from itertools import islice
 from typing import Any
 
@@ -13,7 +14,9 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from geo_diloco.data.sources import Corpus, CorpusRecord, Location, Reader
+from geo_diloco.data.sources import Corpus, CorpusRecord, DataFile, Location, Reader
+from geo_diloco.data.sources.context import SpecialTokens
+from geo_diloco.data.sources.files import AT_WORDS
 from geo_diloco.data.tokenizer import Encoder
 from geo_diloco.data.tokenizer_files import adds_bos
 from geo_diloco.errors import DataError
@@ -25,7 +28,7 @@ CONTEXT_DEFAULT = 1024
 """The tokens of a sequence, for a model that does not state the context of its training."""
 PASS_TOKENS = 4096
 WINDOW_RECORDS = 256
-"""The records that are tokenised at a time."""
+"""The records that are read at a time."""
 
 
 @dataclass
@@ -52,8 +55,12 @@ class TextTotals:
 class TextFiles:
     """The held-out files of a source if it has some, and otherwise all of them."""
 
-    def __init__(self, location: Location, corpus: Corpus) -> None:
+    def __init__(self, location: Location, find: Callable[..., Corpus]) -> None:
+        """`find` is `discover` for this source."""
         self._location = location
+        self._find = find
+        corpus = find()
+        self.is_chat = any(each.is_chat for each in corpus.train)
         self.files = corpus.heldout or corpus.train
         self.notes = corpus.notes
 
@@ -87,14 +94,12 @@ class TextFiles:
         vocabulary = chat.model.get_input_embeddings().weight.shape[0]
         has_bos = chat.tokenizer is not None and adds_bos(chat.tokenizer)
         encoder = Encoder(chat.tokenizer, vocabulary=vocabulary, bos=has_bos)
+        encoder.continues_text = True
         step = sizes.sequence_length - 1
         pass_tokens = step * max(1, PASS_TOKENS // step)
         pending = np.empty(0, np.uint32)
-        for records in self._windows(advance):
-            if chat.tokenizer is None and vocabulary > BYTE_VOCABULARY_MAX and isinstance(records[0].content, str):
-                raise DataError("this model has no tokenizer, so it can't read text", remedy="give token files")
-            _count_bytes(records, chat.tokenizer, sizes)
-            pending = np.concatenate([pending, encoder.encode(records)])
+        for tokens in encoder.stream(self._records(chat, sizes, advance)):
+            pending = np.concatenate([pending, tokens])
             while len(pending) > pass_tokens:
                 yield _sequences(pending[: pass_tokens + 1], step, encoder.bos)
                 pending = pending[pass_tokens:]
@@ -104,9 +109,25 @@ class TextFiles:
         if len(rest := pending[max(0, whole) :]) > 1:
             yield _sequences(rest, len(rest) - 1, encoder.bos)
 
-    def _windows(self, advance: Callable[[int], None]) -> Iterator[list[CorpusRecord]]:
+    def _records(self, chat: ChatModel, sizes: TextTotals, advance: Callable[[int], None]) -> Iterator[CorpusRecord]:
+        has_many_tokens = chat.model.get_input_embeddings().weight.shape[0] > BYTE_VOCABULARY_MAX
+        for records in self._windows(self._files_for(chat.tokenizer), advance):
+            if chat.tokenizer is None and has_many_tokens and isinstance(records[0].content, str):
+                raise DataError("this model has no tokenizer, so it can't read text", remedy="give token files")
+            _count_bytes(records, chat.tokenizer, sizes)
+            yield from records
+
+    def _files_for(self, tokenizer: Any) -> list[DataFile]:
+        """Return the files as a run with this tokenizer reads them."""
+        files = self.files
+        if tokenizer is not None and any(each.holds_tokens for each in files):
+            corpus = self._find(special_tokens=cache(partial(SpecialTokens.of, tokenizer)))
+            files = corpus.heldout or corpus.train
+        return [each.replace(field=AT_WORDS) if each.format == "text" else each for each in files]
+
+    def _windows(self, files: list[DataFile], advance: Callable[[int], None]) -> Iterator[list[CorpusRecord]]:
         with closing(Reader(self._location)) as reader:
-            for file in self.files:
+            for file in files:
                 records = reader.read(file, 0, file.extent)
                 left = file.extent
                 while window := list(islice(records, WINDOW_RECORDS)):
@@ -118,10 +139,11 @@ class TextFiles:
 
 
 def _count_bytes(records: list[CorpusRecord], tokenizer: Any, sizes: TextTotals) -> None:
-    """`records` are of one file, so either all are text or none is."""
-    texts = [each.content for each in records if isinstance(each.content, str)]
-    if not texts and tokenizer is not None:
-        ids = np.concatenate([each.content for each in records]).tolist()
+    """`records` are of one file, so either all are text or none is, apart from empty rows."""
+    arrays = [each.content for each in records if isinstance(each.content, np.ndarray)]
+    texts = [each.content for each in records if isinstance(each.content, str) and not arrays]
+    if arrays and tokenizer is not None:
+        ids = np.concatenate(arrays).tolist()
         texts = [tokenizer.decode(ids, skip_special_tokens=True, clean_up_tokenization_spaces=False)]
     if not texts:
         sizes.num_bytes = None

@@ -27,6 +27,8 @@ class CorpusSummary(BaseModel):
     """The `files_digest` of each source, or "" for one that is remote. Earlier releases wrote fewer, or none."""
     leads_in_order: bool = False
     """Whether the shares of a mixture's leading source are not shuffled, even if a learner's own data replaces it."""
+    reading_revision: int = 0
+    """The `READING_REVISION` of the founder."""
 
 
 def has_summary(manifest: RunManifest) -> bool:

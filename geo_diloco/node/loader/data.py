@@ -227,7 +227,8 @@ class PeerData:
         has_asset = any(asset.name.startswith("tokenizer/") for asset in self._manifest.assets)
         if self._spec.tokenizer != "bytes" and not has_asset:
             self._check_named_tokenizer()
-        encoder = run_encoder(self._manifest, self._folder.assets if has_asset else None)
+        revision = read_summary(self._folder.assets).reading_revision
+        encoder = run_encoder(self._manifest, self._folder.assets if has_asset else None, revision)
         encoder.on_progress = functools.partial(self._log.note, "data")
         return encoder
 

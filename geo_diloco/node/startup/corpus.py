@@ -36,7 +36,7 @@ from geo_diloco.data.mixture import epoch_size, heldout_sequences, leading
 from geo_diloco.data.origins import pack_counts
 from geo_diloco.data.repeats import REPEATS_MAX, RepeatFinder
 from geo_diloco.data.sources import Location, is_remote
-from geo_diloco.data.sources.context import Released
+from geo_diloco.data.sources.context import READING_REVISION, Released
 from geo_diloco.data.stdlib import STDLIB_BYTES
 from geo_diloco.data.streaming import ChunkSource
 from geo_diloco.data.survey import survey
@@ -44,10 +44,10 @@ from geo_diloco.data.tokenizer import Encoder
 from geo_diloco.errors import DataError, ModelError
 from geo_diloco.manifest import SCRIPT_SHARES, DataSpec, Digest, RunManifest
 from geo_diloco.models.builder import vocabulary_of
-from geo_diloco.models.corpus import list_files, prepare_chat, run_encoder
+from geo_diloco.models.corpus import list_files, prepare_chat, prepare_masks, run_encoder
 from geo_diloco.models.template_tokens import untrained_template_tokens
 from geo_diloco.node.corpus_index import FILES_ASSET, INDEX_ASSET, SPANS_ASSET, asset_name, read_files, read_index
-from geo_diloco.node.folder.corpus_summary import CorpusSummary, has_summary, write_summary
+from geo_diloco.node.folder.corpus_summary import CorpusSummary, has_summary, read_summary, write_summary
 from geo_diloco.node.folder.prompting import write_prompting
 from geo_diloco.node.folder.row_descriptions import described_source, has_descriptions, store_guesses
 from geo_diloco.node.folder.rundir import RunDir
@@ -129,9 +129,10 @@ def prepare_corpus(
     shares = count_shares(spec, STDLIB_BYTES)
     if spec.chat is not None:
         manifest = prepare_chat(manifest, store.root, note, model)
+    manifest = prepare_masks(manifest, store.root, model)
     guesses = [tuple(each for each in part.rows if each.guessed) for part in spec.parts()]
     if spec.own is not None:
-        write_summary(store.root, CorpusSummary())
+        write_summary(store.root, CorpusSummary(reading_revision=READING_REVISION))
         shares = shares if spec.own == "files" else SCRIPT_SHARES if manifest.script else 0
     elif spec.source != "stdlib" or spec.mix:
         is_local = [not is_remote(part.source) for part in spec.parts()]
@@ -140,7 +141,8 @@ def prepare_corpus(
             (local and mine) or part.source for part, local, mine in zip(spec.parts(), is_local, own, strict=True)
         ]
         try:
-            files = [list_files(*each, manifest, note) for each in zip(sources, spec.parts(), strict=True)]
+            pairs = zip(sources, spec.parts(), strict=True)
+            files = [list_files(*each, manifest, note, assets=store.root) for each in pairs]
             if spec.chat is None and any(each.is_chat for each in files):
                 manifest = prepare_chat(manifest, store.root, note, model)
                 _check_template_is_trained(manifest, store.root, model)
@@ -153,7 +155,7 @@ def prepare_corpus(
                 raise
             consequence = "the run has no corpus: every learner needs --data-dir or a loader of its own"
             log.note("data", f"warning {error.code}: {error}. So {consequence}", level="warning")
-            write_summary(store.root, CorpusSummary())
+            write_summary(store.root, CorpusSummary(reading_revision=READING_REVISION))
     manifest = replace(manifest, data=replace(manifest.data, test_source=None))  # the list of files has it now
     if spec.own == "files" or spec.source != "stdlib" or spec.mix:
         manifest = store_guesses(manifest, store.root, guesses)
@@ -221,6 +223,7 @@ def _index_sources(
         repeated_answers=repeated,
         file_digests=digests,
         leads_in_order=leads_in_order,
+        reading_revision=READING_REVISION,
     )
     write_summary(store.root, summary)
     budget = f", so stop.tokens is about {manifest.stop.tokens / epoch:.2f} epochs" if manifest.stop.tokens else ""
@@ -290,7 +293,12 @@ def _build_index(
         if spec.serve and files.is_token_shards:
             store.blobs.origins.append(ServedFiles(files, Path(files.root), index, spec, log))
         source = ChunkSource(spec, index, _scanned_chunks(reader, index, spec, store), encoder)
-        if not len(source.heldout()):
+        heldout = source.heldout()
+        if spec.mask_documents and files.is_tokenised and spec.end_token not in heldout:
+            problem = f"the held-out tokens have no end token (id {spec.end_token}), so perhaps nothing is masked"
+            remedy = "if another id ends the documents, set data.end_token to it"
+            log.note("data", f"{source_name(spec.source)}: {problem}; {remedy}", level="warning")
+        if not len(heldout):
             why = f"{source_name(spec.source)} is too small to hold out a sequence"
             log.note("data", f"{why}, so no held-out loss will be measured on it; add data", level="warning")
         check_has_sequence(source, index, files, spec)
@@ -321,7 +329,9 @@ def find_files(
     if not has_descriptions(manifest):
         released = _released_rules(manifest)
         return list_files(source, manifest.data.parts()[part], manifest, note, released=released, lent=lent)
-    files = list_files(source, described_source(manifest, folder.assets, part), manifest, note, lent=lent)
+    described = described_source(manifest, folder.assets, part)
+    revision = read_summary(folder.assets).reading_revision
+    files = list_files(source, described, manifest, note, lent=lent, assets=folder.assets, revision=revision)
     if manifest.data.tokenizer == "bytes" and not files.is_tokenised and _has_token_files(manifest, folder, part):
         problem = "the run trains on token files and has no tokenizer, so this text is read as bytes"
         log.note("data", f"{source}: {problem}; give token files like the run's", level="warning")

@@ -21,7 +21,7 @@ from geo_diloco.data.mixture import Mixture, epoch_size, heldout_sequences, lead
 from geo_diloco.data.survey import Survey, survey
 from geo_diloco.data.tokenizer import Encoder
 from geo_diloco.manifest import DataSpec, RunManifest
-from geo_diloco.models.corpus import Note, list_files, prepare_chat, run_encoder
+from geo_diloco.models.corpus import Note, list_files, prepare_chat, prepare_masks, run_encoder
 from geo_diloco.models.pretrained import write_tokenizer
 
 _CHUNKS_TRIED = 16
@@ -122,6 +122,7 @@ def inspect(
         manifest = write_tokenizer(manifest, Path(folder), note)
         if manifest.data.chat is not None or any(each.is_chat for each in files):
             manifest = prepare_chat(manifest, Path(folder), note)
+        manifest = prepare_masks(manifest, Path(folder))
         encoder = run_encoder(manifest, Path(folder))
     with closing(encoder):
         spec = replace(manifest.data, sequence_length=length or manifest.data.sequence_length)

@@ -47,7 +47,7 @@ def manifest_text(manifest: RunManifest, heading: str, epoch_tokens: int) -> str
         _line("learning_rate", manifest.inner.learning_rate, "the peak"),
         _line("schedule", manifest.inner.schedule, "how the learning rate decays"),
         *([_line("betas", inner.betas)] if adapts.betas else _changed_lines(inner, "betas")),
-        *_changed_lines(inner, "weight_decay", "gradient_clip"),
+        *_changed_lines(inner, "weight_decay", "decay_embeddings", "z_loss", "gradient_clip"),
         _line("warmup_steps", manifest.inner.warmup_steps),
         _line("final_share", manifest.inner.final_share, "last learning rate, as a share of the peak"),
         "\n[sync]",
@@ -167,6 +167,7 @@ def _data_lines(data: DataSpec, model: str | None) -> list[str]:
         _line("heldout_share", None if data.heldout_share == DataSpec.heldout_share else data.heldout_share),
         _line("tokenizer", None if data.tokenizer == model else data.tokenizer),
         _line("bos", data.bos, "documents and sequences of plain text begin with the tokenizer's BOS token"),
+        *_changed_lines(data, "mask_documents", "end_token"),
         _line("sequence_length", data.sequence_length),
         _line(
             "batch_size",

@@ -64,6 +64,10 @@ FEATURES = (
     ),
     RunFeature("a weight of 0", "0.14.0", lambda manifest, rules: 0 in manifest.data.weights()),
     RunFeature("a waiting list", "0.15.0", lambda manifest, rules: rules.sync.places),
+    RunFeature("its end token", "0.15.0", lambda manifest, rules: manifest.data.end_token is not None),
+    RunFeature("masked documents", "0.15.0", lambda manifest, rules: manifest.data.mask_documents),
+    RunFeature("z-loss", "0.15.0", lambda manifest, rules: manifest.inner.z_loss),
+    RunFeature("undecayed embeddings", "0.15.0", lambda manifest, rules: not manifest.inner.decay_embeddings),
 )
 """The features, oldest first. Add a row for each setting, entry or message that earlier releases would reject."""
 MADE_PRIVATE = RunFeature("its access policy", "0.15.0", lambda manifest, rules: True)

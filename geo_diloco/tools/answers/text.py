@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 from geo_diloco.data.sources import Location, discover
 from geo_diloco.learner.evaluation.text import TextFiles
 from geo_diloco.manifest import ChatSpec, DataSpec, RowSpec
@@ -21,5 +23,5 @@ def find_text(source: str, flags: RunRequest) -> TextFiles | None:
         encoding=flags.encoding,
         token_dtype=flags.token_dtype,
     )
-    corpus = discover(location, spec)
-    return None if any(each.is_chat for each in corpus.train) else TextFiles(location, corpus)
+    text = TextFiles(location, partial(discover, location, spec))
+    return None if text.is_chat else text

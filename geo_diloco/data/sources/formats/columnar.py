@@ -79,8 +79,17 @@ def _record(file: DataFile, batch: dict[str, Any], index: int, row: int | None) 
 def _row(file: DataFile, batch: dict[str, Any], index: int) -> Any:
     """Return a row of a file with a `reading`. An item's null field stays, or its parent's would show through."""
     assert file.reading is not None
+    if file.reading.tokens is not None:
+        return {name: _with_fast_lists(column[index]) for name, column in batch.items()}
     row = {name: column[index].as_py() for name, column in batch.items()}
     return row if file.reading.rows.each and file.reading.rows.messages_field is None else without_nulls(row)
+
+
+def _with_fast_lists(value: Any) -> Any:
+    """Do what `as_py` does. For a list of integers, NumPy is many times faster."""
+    items = value.values if isinstance(value, pa.ListScalar) else None
+    has_integers = items is not None and pa.types.is_integer(items.type) and not items.null_count
+    return value.values.to_numpy().tolist() if has_integers else value.as_py()
 
 
 def _entries(file: DataFile, start: int, batches: _Batches) -> Scan:

@@ -48,8 +48,8 @@ class RowScan:
         assert file.reading is not None
         self._reader = RowReader(file.reading)
         self._has_many = file.reading.rows.each is not None
-        self._has_offsets = file.format not in ("parquet", "arrow")
-        self._numbers_rows = file.format == "parquet"
+        self._has_offsets = file.format not in ("parquet", "arrow", "mds")
+        self._numbers_rows = file.format in ("parquet", "mds")
         self._start = start
         self._extent = file.extent
         self._log = LogReader(file.reading) if file.is_log else None

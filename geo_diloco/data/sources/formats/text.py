@@ -10,32 +10,44 @@ import re
 from functools import partial
 
 from geo_diloco.data.sources.context import Context
-from geo_diloco.data.sources.files import CorpusRecord, DataFile
+from geo_diloco.data.sources.files import AT_WORDS, CorpusRecord, DataFile
 from geo_diloco.data.sources.formats import Scan
 from geo_diloco.data.sources.streams import Opener, decode
 
+WORD_GAPS = (r"(?<=[A-Za-z0-9]) ", r"(?<=\S) ", "(?<=[A-Za-z0-9])[,.;:\r\n]|(?<=\\S)(\u3002|\uff0c)")
+"""The places where tokenizers split a text anyway, the surest first."""
+_GAPS = [re.compile(each.encode()) for each in WORD_GAPS]
 _CELL = 1024
 
 
 def probe(context: Context, file: DataFile) -> DataFile:
-    return file
+    """Without served chunks, learners check their digests, so earlier releases must cut at the same places."""
+    spec = context.spec
+    may_cut_anew = context.is_revised and (spec.serve or spec.own is not None)
+    return file.replace(field=AT_WORDS) if may_cut_anew and spec.tokenizer != "bytes" else file
 
 
 def scan(opener: Opener, file: DataFile, start: int) -> Scan:
     def parse(data: bytes, at: int, ends: bool) -> CorpusRecord:
         return CorpusRecord(decode(data, file, at), ends)
 
+    cut = _cut_at_word if file.field == AT_WORDS else _cut
     position = -(-start // _CELL) * _CELL
     with opener.open(file, position) as stream:
         cell = stream.read(_CELL)
         if position and len(cell) < _CELL:
             return  # a short last cell belongs to the piece before it
-        begin = _cut(cell) if position else 0
+        begin = cut(cell) if position else 0
         while len(following := stream.read(_CELL)) == _CELL:
-            end = _cut(following)
+            end = cut(following)
             yield position, partial(parse, cell[begin:] + following[:end], position + begin, False)
             position, cell, begin = position + _CELL, following, end
         yield position, partial(parse, cell[begin:] + following, position + begin, True)
+
+
+def _cut_at_word(cell: bytes) -> int:
+    gaps = filter(None, (each.search(cell) for each in _GAPS))
+    return next((gap.start() for gap in gaps), None) or _cut(cell)
 
 
 def _cut(cell: bytes) -> int:

@@ -6,7 +6,7 @@ import io
 import math
 import re
 import struct
-from functools import partial
+from functools import lru_cache, partial
 from typing import IO, Any
 
 import numpy as np
@@ -15,6 +15,9 @@ from numpy.typing import NDArray
 from geo_diloco.data.sources.context import Context
 from geo_diloco.data.sources.files import CorpusRecord, DataFile
 from geo_diloco.data.sources.formats import Scan
+from geo_diloco.data.sources.formats.megatron import open_index
+from geo_diloco.data.sources.loaders import REWRITE
+from geo_diloco.data.sources.separators import missing_separator
 from geo_diloco.data.sources.streams import FormatError, Opener
 
 RECORD_TOKENS = 256
@@ -22,8 +25,12 @@ _ID_LIMIT = 1 << 20
 """An upper bound on token ids, larger than any vocabulary in use."""
 _LLMC_DTYPES = {struct.pack("<2i", 20240520, 1): "<u2", struct.pack("<2i", 20240801, 7): "<u4"}
 _LLMC_HEADER_BYTES = 1024
-_MEGATRON_HEADER = struct.Struct("<9sQBQQ")
-_MEGATRON_DTYPES = {1: "u1", 2: "i1", 3: "<i2", 4: "<i4", 5: "<i8", 8: "<u2"}
+_LLMC_OTHER_MAGICS = (20240326, 20240327, 20240328, 20240522, 20240527, 20240803)
+_LITDATA_NAME = re.compile(r"chunk-\d+-\d+(\.zstd(:\d+)?)?\.bin")
+_SAMPLE_DOCUMENTS = 100
+_SAMPLE_TOKENS = 1 << 21
+_WINDOW_TOKENS = 1 << 20
+"""A scan looks up the documents of this many tokens at a time."""
 _SET_DTYPE = 'set data.token_dtype to "uint16" or "uint32"'
 
 _Layout = tuple[np.dtype[Any], int, int | None]
@@ -33,8 +40,15 @@ _Layout = tuple[np.dtype[Any], int, int | None]
 def scan(opener: Opener, file: DataFile, start: int) -> Scan:
     dtype = np.dtype(file.dtype)
 
+    @lru_cache(1)
+    def ends_in(window: int) -> NDArray[Any]:
+        return _document_ends(opener, file, window * _WINDOW_TOKENS, (window + 1) * _WINDOW_TOKENS)
+
     def parse(at: int, data: bytes) -> CorpusRecord:
-        return CorpusRecord(_checked_ids(data, dtype, at).astype(np.uint32), False)
+        ids = _checked_ids(data, dtype, at).astype(np.uint32)
+        if file.end_token is not None:
+            ids = _with_end_tokens(ids, ends_in(at // _WINDOW_TOKENS) - at, file.end_token)
+        return CorpusRecord(ids, False)
 
     position = -(-start // RECORD_TOKENS) * RECORD_TOKENS
     with opener.open(file, file.offset + position * dtype.itemsize) as stream:
@@ -43,7 +57,7 @@ def scan(opener: Opener, file: DataFile, start: int) -> Scan:
             position += RECORD_TOKENS
 
 
-def read_ids(stream: IO[bytes], file: DataFile, start: int, stop: int) -> NDArray[Any]:
+def read_ids(opener: Opener, stream: IO[bytes], file: DataFile, start: int, stop: int) -> NDArray[Any]:
     """Return the ids of all records that `scan` gives in [start, stop), with one read."""
     dtype = np.dtype(file.dtype)
     first = start + -start % RECORD_TOKENS
@@ -52,7 +66,23 @@ def read_ids(stream: IO[bytes], file: DataFile, start: int, stop: int) -> NDArra
     data = stream.read(count * dtype.itemsize)
     if len(data) < count * dtype.itemsize:
         raise EOFError("it has become shorter")
-    return _checked_ids(data, dtype, first)
+    ids = _checked_ids(data, dtype, first)
+    if file.end_token is None:
+        return ids
+    return _with_end_tokens(ids, _document_ends(opener, file, first, first + count) - first, file.end_token)
+
+
+def _document_ends(opener: Opener, file: DataFile, start: int, stop: int) -> NDArray[Any]:
+    with open_index(opener, file, required=True) as index:
+        assert index is not None
+        return index.document_ends(start, stop)
+
+
+def _with_end_tokens(ids: NDArray[Any], ends: NDArray[Any], token: int) -> NDArray[np.uint32]:
+    """`ends` are sorted, and may lie outside `ids`."""
+    ends = ends[np.searchsorted(ends, 0, "right") : np.searchsorted(ends, len(ids), "right")]
+    wide = ids.astype(np.uint32)
+    return np.insert(wide, ends[wide[ends - 1] != token], token)
 
 
 def _checked_ids(data: bytes, dtype: np.dtype[Any], at: int) -> NDArray[Any]:
@@ -77,7 +107,8 @@ def probe(context: Context, file: DataFile) -> DataFile:
             "choose a model with a larger vocab_size, tokenise the corpus with the model's tokenizer, or check "
             "data.token_dtype"
         )
-    return file.replace(dtype=dtype.str, offset=offset, extent=count, weight=4 * count)
+    file = file.replace(dtype=dtype.str, offset=offset, extent=count, weight=4 * count)
+    return file.replace(end_token=_missing_end(context, file)) if context.is_revised and not offset else file
 
 
 def _view(data: bytes, dtype: str) -> Any:
@@ -109,31 +140,43 @@ def _llmc(file: DataFile, head: bytes) -> _Layout | None:
 
 
 def _megatron(context: Context, file: DataFile) -> _Layout | None:
-    name, found = re.subn(
-        r"\.(bin|BIN)(\.\w+)?$", lambda m: ".idx" if m[1] == "bin" else ".IDX", file.member or file.name
-    )
-    if not found:
-        return None
-    try:
-        index = context.opener.archive(file).open(name) if file.member else context.opener.location.open(name)
-    except (FileNotFoundError, PermissionError, KeyError):  # object stores answer 403 for a missing key
-        return None
-    with index:
-        magic, version, code, sequences, _ = _MEGATRON_HEADER.unpack(
-            index.read(_MEGATRON_HEADER.size).ljust(_MEGATRON_HEADER.size)
-        )
-        if magic != b"MMIDIDX\0\0":
+    with open_index(context.opener, file) as index:
+        return None if index is None else (index.dtype, 0, index.num_tokens)
+
+
+def _missing_end(context: Context, file: DataFile) -> int | None:
+    """Return the token to add, if an index tells the documents apart and no token does."""
+    with open_index(context.opener, file) as index:
+        if index is None:
             return None
-        if version != 1 or code not in _MEGATRON_DTYPES or not 0 < sequences < 1 << 40:
-            raise FormatError(f"{name} is not a Megatron index (version 1) of integer tokens; write it again")
-        dtype = np.dtype(_MEGATRON_DTYPES[code])
-        index.seek(_MEGATRON_HEADER.size + 4 * sequences - 4)
-        last_length = int.from_bytes(index.read(4), "little")
-        index.seek(_MEGATRON_HEADER.size + 12 * sequences - 8)
-        return dtype, 0, int.from_bytes(index.read(8), "little") // dtype.itemsize + last_length
+        ends = index.document_ends(0, _SAMPLE_TOKENS)[:_SAMPLE_DOCUMENTS]
+    if len(ends) < 2:
+        return None
+    ids = _view(context.opener.head(file, int(ends[-1]) * np.dtype(file.dtype).itemsize), file.dtype)
+    return missing_separator(context, file, np.split(ids, ends[:-1]))
+
+
+def _check_has_no_other_header(file: DataFile, head: bytes) -> None:
+    first, second = struct.unpack("<2I", head[:8].ljust(8))
+    chunk = _LITDATA_NAME.fullmatch(file.path.rpartition("/")[2])
+    if chunk and (chunk[1] or second == 4 * first + 8):
+        raise FormatError("a LitData chunk, which can't be read", remedy=REWRITE)
+    if head.startswith(b"LITPKDS"):
+        raise FormatError("a packed chunk of lit-gpt, which can't be read", remedy=REWRITE)
+    if first in _LLMC_OTHER_MAGICS and second < 16:
+        raise FormatError(
+            "a model, tokenizer or test of llm.c, and no training data", remedy="move it out of the corpus"
+        )
 
 
 def _bare(context: Context, file: DataFile, head: bytes) -> _Layout:
+    if context.is_revised:
+        _check_has_no_other_header(file, head)
+    return bare_dtype(context, file, head), 0, None
+
+
+def bare_dtype(context: Context, file: DataFile, head: bytes) -> np.dtype[Any]:
+    """Return the type of ids that have no header. Raises FormatError."""
     given, evident = context.spec.token_dtype, _evident_dtype(head)
     if given is not None and evident not in (None, given):
         remedy = "remove it" if evident == "uint64" else f'set it to "{evident}"'
@@ -148,7 +191,7 @@ def _bare(context: Context, file: DataFile, head: bytes) -> _Layout:
                 'train on these ids all the same, confirm them with data.token_dtype = "uint16"'
             )
         context.notes.add(file.path, f"no header, read as {evident} tokens (see data.token_dtype)")
-    return np.dtype(given or evident).newbyteorder("<"), 0, None
+    return np.dtype(given or evident).newbyteorder("<")
 
 
 def _evident_dtype(head: bytes) -> str | None:

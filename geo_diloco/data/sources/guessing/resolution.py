@@ -17,6 +17,7 @@ from geo_diloco.data.sources.files import Conversation, DataFile, RowReading
 from geo_diloco.data.sources.guessing import guess, logs
 from geo_diloco.data.sources.guessing.review import check_media, review
 from geo_diloco.data.sources.guessing.suggestions import field_paths
+from geo_diloco.data.sources.guessing.token_rows import id_column, token_rows
 from geo_diloco.data.sources.rows import filters
 from geo_diloco.data.sources.rows.examples import DIALOGUE_TURNS_MAX, RowReader, required_paths
 from geo_diloco.data.sources.rows.messages import is_blank, key_of
@@ -68,6 +69,7 @@ def _read_as(
 ) -> DataFile:
     spec = context.spec
     is_init = context.advice is not None
+    has_optional_keys = file.format in ("json", "jsonl")
     if is_init and not described.guessed and described.messages_field is not None:
         described = guess.with_chat_defaults(described, rows())
     if is_init or (is_new and spec.chat is not None):
@@ -75,6 +77,10 @@ def _read_as(
     described = replace(described, files=())
     reading = RowReading(rows=described, keep=spec.keep_rows or (), ignored=_removed_fields(spec))
     _check_conditions(described, reading.keep, rows)
+    column = described.text_field or ""
+    if context.is_revised and kinds.get(column) == "tokens" and described.each is None:
+        how = {"tokens": token_rows(context, file, column, rows()), "has_optional_keys": has_optional_keys}
+        return file.replace(field=column, reading=reading.model_copy(update=how))
     if described.answer_if is not None:
         messages = [each.levels[-1] for each in _scopes(described, rows()) if isinstance(each.levels[-1], dict)]
         has_threads = len(rows()) > 1 and len(messages) <= DIALOGUE_TURNS_MAX * len(rows())
@@ -90,7 +96,7 @@ def _read_as(
         reading = review(context, file, reading, rows(), is_new=is_new)
     if is_one_column:
         return file.replace(field=described.text_field)
-    return file.replace(reading=reading.model_copy(update={"has_optional_keys": file.format in ("json", "jsonl")}))
+    return file.replace(reading=reading.model_copy(update={"has_optional_keys": has_optional_keys}))
 
 
 def _read_as_log(described: RowSpec, context: Context, file: DataFile, rows: list[Any]) -> DataFile:
@@ -207,7 +213,11 @@ def _guessed(context: Context, file: DataFile, kinds: Mapping[str, fields.Kind],
     try:
         described = guess.guess(context, file, kinds, rows)
     except FormatError as error:
-        raise error.with_remedy_apart() from error
+        is_named = any(getattr(context.spec, key) != getattr(DataSpec, key) for key in _NAMED_FIELDS)
+        may_be_tokens = context.is_revised and isinstance(error, fields.NoTextError) and not is_named
+        if not may_be_tokens or id_column(kinds) is None:
+            raise error.with_remedy_apart() from error
+        described = RowSpec(text_field=id_column(kinds), guessed=True)
     stated = context.spec.rows
     if described.is_chat:
         return replace(described, system=next((each.system for each in stated if each.system), None))

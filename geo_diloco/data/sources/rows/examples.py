@@ -17,6 +17,7 @@ from geo_diloco.data.sources.rows.conversations import Said, conversations, fiel
 from geo_diloco.data.sources.rows.messages import Message, is_blank, key_of, with_calls_joined
 from geo_diloco.data.sources.rows.paths import first_key
 from geo_diloco.data.sources.rows.scopes import LOWEST, Each, Scope, keys_of, text_of, with_best
+from geo_diloco.data.sources.rows.tokens import document_of
 from geo_diloco.data.sources.streams import FormatError
 from geo_diloco.manifest import RowSpec
 from geo_diloco.manifest.templates import parse_template
@@ -65,6 +66,8 @@ def used_columns(reading: RowReading, names: Iterable[str]) -> list[str]:
     paths += [*map(filters.path_of, reading.keep), *dict(reading.marks)]
     used = {first_key(names, path.strip(" .")) for path in paths if path}
     used |= {*rows.context_fields, rows.system_field, rows.history_field, rows.tools_field, rows.reasoning_field}
+    if reading.tokens is not None:
+        used.add(reading.tokens.mask)
     if reading.pause_s is not None:
         used |= {name for group in fields_among(tuple(names)) for name in group}
     has_columns = rows.messages_field is not None or rows.prompt_field is not None
@@ -127,7 +130,7 @@ class RowReader:
             record = self._chat(self.system(scope), self._columns.conversation(scope))
         else:
             record = record_of(scope.find(keys_of(rows.text_field)), rows.text_field)
-            record = self._document(record.content) if isinstance(record.content, str) else record
+            record = self._document(record.content) if isinstance(record.content, str) else self._ids(record, scope)
         if record is EMPTY:
             self._check_form(scope.levels[-1])
         return record
@@ -193,6 +196,13 @@ class RowReader:
     def _document(self, text: str) -> CorpusRecord:
         text = self._without_end(text)
         return EMPTY if is_blank(text) else CorpusRecord(text, True)
+
+    def _ids(self, record: CorpusRecord, scope: Scope) -> CorpusRecord:
+        how = self._reading.tokens
+        if how is None:
+            return record
+        ids = document_of(how, record.content, None if how.mask is None else scope.levels[-1].get(how.mask))
+        return CorpusRecord(ids, False) if len(ids) else EMPTY
 
     def _chat(self, system: str, conversation: dict[str, Any]) -> CorpusRecord:
         turns: list[Message] = conversation["messages"]

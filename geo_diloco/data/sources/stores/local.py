@@ -16,11 +16,20 @@ from geo_diloco.data.sources.stores import Store, check_size, depth_of, matching
 _NOT_STDLIB = frozenset({"site-packages", "dist-packages", "__pycache__", "test", "tests", "idle_test"})
 
 
+def with_megatron_suffix(source: str) -> str:
+    """Return the .bin file of a Megatron prefix, or else `source`. Megatron's caches go into a folder of that name."""
+    path = os.path.expanduser(source)
+    if not (os.path.isfile(path + ".bin") and os.path.isfile(path + ".idx")):
+        return source
+    is_cache = os.path.isdir(path) and os.listdir(path) in ([], ["cache"])
+    return source + ".bin" if is_cache or not os.path.exists(path) else source
+
+
 class LocalStore(Store):
     def __init__(self, source: str, lent: LentFolder | None = None) -> None:
         self._lent = lent
         self._stdlib = source == "stdlib"
-        path, self._pattern = os.path.expanduser(source), ""
+        path, self._pattern = os.path.expanduser(with_megatron_suffix(source)), ""
         if self._stdlib:
             path, self._pattern = sysconfig.get_path("stdlib"), "**/*.py"
         elif not os.path.exists(path):
