@@ -12,6 +12,7 @@ from torch import Tensor, nn
 from geo_diloco.errors import ModelError
 from geo_diloco.manifest import RunManifest
 from geo_diloco.models.builder import build_skeleton
+from geo_diloco.models.experts import trained_biases
 from geo_diloco.models.modes import evaluation_mode
 from geo_diloco.numerics.parameters import matching_buffers, persistent_buffers, plain_modules
 
@@ -24,7 +25,9 @@ def with_buffers(manifest: RunManifest, model: nn.Module, *, runs_model: bool = 
     buffers, given = persistent_buffers(model), manifest.sync.buffers
     usable = {name for name, buffer in buffers.items() if _can_synchronise(buffer)}
     if given is None:
-        names = usable & (statistics_of(model) | _accumulators(manifest, model, buffers))
+        names = usable & (
+            statistics_of(model) | trained_biases(manifest, model) | _accumulators(manifest, model, buffers)
+        )
         if runs_model and usable - names:
             names |= usable & _changed_by_forward(manifest, model)
     else:

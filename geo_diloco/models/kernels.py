@@ -15,6 +15,7 @@ from torch import nn
 
 from geo_diloco.devices.accelerators import compute_dtype
 from geo_diloco.models.attention import use_fast_attention
+from geo_diloco.models.experts import count_choices
 from geo_diloco.models.loss import replaced_forward
 
 _GPU_ONLY_PACKAGES = ("causal_conv1d", "fla", "mamba_ssm")
@@ -41,6 +42,7 @@ def fast_kernels(model: nn.Module) -> Iterator[None]:
 
 def _call_experts(experts: nn.Module, *args: Any, **kwargs: Any) -> Any:
     """Shadow stacked weights with 16-bit copies for one call, because autocast has no rule for grouped products."""
+    count_choices(experts, args, kwargs)
     copies = {}
     for name, weight in experts.named_parameters(recurse=False):
         is_aligned = all(size % 8 == 0 for size in weight.shape[1:])  # the kernel needs strides of 16 bytes

@@ -54,6 +54,7 @@ class _LossOptions(NamedTuple):
     hits: list[Tensor] | None = None
     keeps_gradients: bool = False
     """Whether the gradients of all logits are kept, so that one product gives that of the output layer."""
+    z_loss: float = 0.0
 
 
 _rules: WeakKeyDictionary[nn.Module, dict[object, _OutputRule | None]] = WeakKeyDictionary()
@@ -65,19 +66,23 @@ def slice_length(vocabulary: int, *, on_cpu: bool) -> int:
 
 
 def next_token_loss(
-    model: nn.Module, batch: Batch, options: Mapping[str, bool], hits: list[Tensor] | None = None
+    model: nn.Module, batch: Batch, options: Mapping[str, bool], hits: list[Tensor] | None = None, z_loss: float = 0.0
 ) -> Any:
     """Return what `model(**model_inputs(batch), **options).loss` would, or None if the output has no loss.
 
     A model whose loss cannot be reproduced in slices computes it itself. `hits` gets tensors that say for each label,
-    in order, whether it was the likeliest token.
+    in order, whether it was the likeliest token. `z_loss` adds that multiple of the logits' mean squared log-sum-exp.
     """
     inputs, head = model_inputs(batch), _output_layer(model)
     if head is None or (rule := _rule_of(model, head, options)) is None:
         output = model(**inputs, **options)
         if hits is not None and (logits := getattr(output, "logits", None)) is not None:
             hits.append(torch.eq(*_labelled(logits.argmax(dim=-1), inputs["labels"], batch)))
-        return getattr(output, "loss", None)
+        loss = getattr(output, "loss", None)
+        if not z_loss or loss is None:
+            return loss
+        normalisers, _ = _labelled(output.logits.float().logsumexp(dim=-1), inputs["labels"], batch)
+        return loss + z_loss * normalisers.square().mean()
     labels, hidden = inputs.pop("labels"), []
 
     def keep_input(states: Tensor) -> Tensor:
@@ -90,7 +95,8 @@ def next_token_loss(
         tensors = (states, layer.weight, layer.bias, rows)
         trains = torch.is_grad_enabled()
         keeps_gradients = trains and layer.weight.requires_grad and _may_keep_gradients(model, states)
-        loss = _SlicedCrossEntropy.apply(*tensors, targets, _LossOptions(rule, ids, trains, hits, keeps_gradients))  # type: ignore[no-untyped-call]
+        settings = _LossOptions(rule, ids, trains, hits, keeps_gradients, z_loss)
+        loss = _SlicedCrossEntropy.apply(*tensors, targets, settings)  # type: ignore[no-untyped-call]
         return {"loss": rule.with_balancing(loss, output)}
 
     # The hook runs before FSDP's, which frees the output layer and looks for the tensors to backpropagate from.
@@ -174,13 +180,13 @@ def _measure_rule(model: nn.Module, head: nn.Linear, options: Mapping[str, bool]
         return None
     logits = logits[0].float().cpu()
     scale, limit = float(logits[2, 0]) * 2**10, float(logits[2, 1])
-    rule = _OutputRule(scale, limit if 0 < limit < scale * 2**30 else None, _balancing_weight(model))
+    rule = _OutputRule(scale, limit if 0 < limit < scale * 2**30 else None, balancing_weight(model))
     expected = rule.with_balancing(nn.functional.cross_entropy(logits[:2], torch.tensor([6, 7])).to(device), output)
     is_right = torch.allclose(rule.apply_(values), logits, rtol=1e-5, atol=1e-5)
     return rule if is_right and torch.allclose(expected, loss.float(), rtol=1e-6, atol=1e-5) else None
 
 
-def _balancing_weight(model: Any) -> float:
+def balancing_weight(model: Any) -> float:
     config = model.config.get_text_config() if hasattr(getattr(model, "config", None), "get_text_config") else None
     names = ("router_aux_loss_coef", "aux_loss_coef")
     return next((value for owner in (model, config) for name in names if (value := getattr(owner, name, 0))), 0.0)
@@ -199,7 +205,7 @@ class _SlicedCrossEntropy(torch.autograd.Function):
         targets: Tensor,
         options: _LossOptions,
     ) -> Tensor:
-        rule, own_ids, trains, hits, keeps_gradients = options
+        _, own_ids, trains, hits, keeps_gradients, _ = options
         dtype, count = compute_dtype(states), max(1, len(targets))
         of_states, of_weight, of_bias, of_own_rows = ctx.gradients = [
             torch.zeros_like(each, dtype=torch.float32) if trains and each is not None and each.requires_grad else None
@@ -207,7 +213,7 @@ class _SlicedCrossEntropy(torch.autograd.Function):
         ]
         of_logits = states.new_empty((len(targets), len(weight)), dtype=dtype) if keeps_gradients else None
         ctx.kept = None if of_logits is None else (of_logits, states.detach())
-        ctx.factor = rule.scale / count  # applied in float32 later, so that float16 does not underflow
+        ctx.factor = options.rule.scale / count  # applied in float32 later, so that float16 does not underflow
         total, length = states.new_zeros((), dtype=torch.float32), slice_length(len(weight), on_cpu=states.is_cpu)
         with torch.autocast(states.device.type, enabled=False):
             is_compact = weight.dtype in HALF and dtype == torch.float32  # it is then expanded in slices
@@ -225,7 +231,7 @@ class _SlicedCrossEntropy(torch.autograd.Function):
                 if hits is not None:
                     hits.append(logits.argmax(dim=1) == labels[:, 0])
                 out = logits if of_logits is None else of_logits[start : start + length]
-                loss, gradient = _slice_loss(logits, labels, rule, trains, out)
+                loss, gradient = _slice_loss(logits, labels, options, out)
                 total += loss
                 if of_states is not None:
                     of_states[start : start + length] = project_back(gradient, weight)
@@ -254,17 +260,25 @@ class _SlicedCrossEntropy(torch.autograd.Function):
         return of_states, of_weight, *others, None, None
 
 
-def _slice_loss(logits: Tensor, labels: Tensor, rule: _OutputRule, trains: bool, out: Tensor) -> tuple[Tensor, Tensor]:
+def _slice_loss(logits: Tensor, labels: Tensor, options: _LossOptions, out: Tensor) -> tuple[Tensor, Tensor]:
     """Return the summed loss and, in training, its gradient divided by `rule.scale`. Overwrites `logits`.
 
     A half-precision gradient is written to `out`.
     """
+    rule = options.rule
     final = rule.apply_(logits.float())
     result = torch.log_softmax(final, dim=1)
-    loss = -result.gather(1, labels).sum()
-    if not trains:
+    likelihoods = result.gather(1, labels)
+    loss = -likelihoods.sum()
+    if options.z_loss:
+        normalisers = final.gather(1, labels) - likelihoods
+        loss += options.z_loss * normalisers.square().sum()
+    if not options.trains:
         return loss, logits
-    result.exp_().scatter_add_(1, labels, result.new_full(labels.shape, -1))
+    result.exp_()
+    if options.z_loss:
+        result.mul_(1 + 2 * options.z_loss * normalisers)
+    result.scatter_add_(1, labels, result.new_full(labels.shape, -1))
     if rule.cap is not None:
         result.addcmul_(result, final.square_(), value=-(rule.cap**-2))
     return loss, result if logits.dtype == result.dtype else out.copy_(result)

@@ -14,6 +14,7 @@ from geo_diloco.common.wording import brief_sentence
 from geo_diloco.monitoring.outlook import duration_text
 from geo_diloco.monitoring.relay import bottleneck_texts, peers_too_old
 from geo_diloco.protocol.chain.series import TIMELINE_ROUNDS
+from geo_diloco.protocol.metrics import IDLE_EXPERTS, IDLE_SHARE
 from geo_diloco.protocol.reasons import Why
 from geo_diloco.runtime.wire.releases import RELAY_SINCE
 from geo_diloco.runtime.wire.status import LearnerInfo, RunStatus
@@ -35,6 +36,7 @@ MISSING_S = 86_400.0
 """After this long, a learner that was disconnected without a goodbye is no longer missed."""
 SILENT_SHARE = 0.05
 """The share of the sites whose silence degrades a run. Among very many, some are always silent."""
+IDLE_EXPERTS_MAX = 0.05
 METRIC_SWEEPS = 2
 """After this many merges of each fragment, the selected metric should be among the reported ones."""
 _EVALUATION_PREFIXES = ("eval", "val", "test")
@@ -83,6 +85,8 @@ REMEDIES = {
     "loss_rising": "If it does not recover, `geo-diloco rollback RUN_DIR` restores the best weights.",
     "weights_unchanged": "Check the learners' logs for skipped steps. If they train in float16, use bfloat16 or "
     "float32. In a script, check the learning rate, the gradients, and that the optimizer steps.",
+    "experts_idle": "Early in a run this often passes. If it lasts, lower the rate with `geo-diloco amend RUN_DIR "
+    "--set learning_rate=X`, or begin a run with fewer experts or a larger router_aux_loss_coef.",
     "metric_missing": "Log that name in the script, or pass it to `learner.report_metrics`. Training goes on without "
     "it, but no snapshot is the best.",
     "standby_unreachable": "Check the standby's firewall and its --announce address, or its relay.",
@@ -177,6 +181,9 @@ def _run_problems(status: RunStatus) -> Iterator[Problem]:
         yield problem("standby_unreachable", "degraded", f"The syncer cannot reach standby {names}.")
     if missing := _metric_problem(status):
         yield missing
+    if (idle := status.reported_values.get(IDLE_EXPERTS, 0.0)) >= IDLE_EXPERTS_MAX:
+        cause = f"{idle:.0%} of the experts are idle: they get under {IDLE_SHARE:.0%} of an even share of the tokens."
+        yield problem("experts_idle", "degraded", cause)
     if names := ", ".join(each.peer[:8] for each in status.slow_standbys if each.fragments_max == 0):
         yield problem("standby_slow", "degraded", f"Standby {names} is too slow to share the merge.")
     if status.bootstraps.count and bootstraps_silent_since(status):

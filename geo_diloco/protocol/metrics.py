@@ -25,6 +25,10 @@ COLLAPSE_SHARE = 0.2
 FEW_CHANGES = 9
 IMPROVEMENT_ERRORS = 2.0
 
+IDLE_EXPERTS = "idle_experts"
+"""The metric with the fraction of a model's experts that get less than `IDLE_SHARE` of an even share of the tokens."""
+IDLE_SHARE = 0.1
+
 
 class MetricValue(NamedTuple):
     name: str

@@ -5,12 +5,20 @@ import json
 import shlex
 import signal
 import subprocess
+from dataclasses import replace
 
 import pytest
+from safetensors.torch import load_file
 
 from benchmarks.support.bucket import Nginx
+from geo_diloco.config import load_manifest
+from geo_diloco.demo.files import toml_from_manifest
+from geo_diloco.manifest import ModelSpec
 from tests.journeys.features import RunOfGroup, SingleRun
+from tests.support.corpora import write
+from tests.support.experts import DEEPSEEK
 from tests.support.forks import PYTHON, REPOSITORY
+from tests.support.lab_corpora import END, OPEN, mds
 from tests.support.ports import free_port
 from tests.support.waiting import LIMIT_S, is_alive
 
@@ -186,10 +194,47 @@ def waiting_list(run):
     assert run.syncers_status()["num_waiting"] == 0
 
 
+def lab_recipe(run):
+    """Padded rows in MDS train a mixture of experts with all three options, through a takeover."""
+    rows = [{"input_ids": each[:15] + [9] * 5, "attention_mask": [1] * len(each[:15]) + [0] * 5} for each in OPEN * 9]
+    write(run.root / "mds", mds({"input_ids": "ndarray", "attention_mask": "ndarray:int8"}, rows, "zstd", 500))
+    manifest = load_manifest(run.root / "run.toml")
+    manifest = replace(
+        manifest,
+        model=ModelSpec(config=DEEPSEEK | {"eos_token_id": END}),
+        data=replace(manifest.data, source=str(run.root / "mds"), serve=True, mask_documents=True),
+        inner=replace(manifest.inner, z_loss=1e-4, decay_embeddings=False),
+    )
+    (run.root / "run.toml").write_text(toml_from_manifest(manifest))
+    run.serve()
+    run.join_with_standby()
+    run.wait_merges()
+    standby = run.folder(of_standby=True)
+    run.wait(lambda: len((run.syncers_status().get("election") or {}).get("standbys") or ()) > 1, "the standby")
+    run.command("owner", "handover", run.founder)
+    run.wait_merges(standby)
+    run.wait(lambda: "idle_experts" in str(run.syncers_status(standby).get("reported")), "the experts' report")
+    run.command("owner", "export", run.founder, "--to", run.root / "model")
+    weights = load_file(run.root / "model/model.safetensors")
+    assert weights["model.layers.1.mlp.gate.e_score_correction_bias"].any()
+    assert "adding the end token (id 0)" in (run.founder / "log.jsonl").read_text()
+
+
 @pytest.mark.parametrize("kind", [SingleRun, RunOfGroup], ids=["single", "group"])
 @pytest.mark.parametrize(
     "feature",
-    [restart, standby_restart, at_login, doctor, start_json, detach_and_backup, ctrl_c, publish, waiting_list],
+    [
+        restart,
+        standby_restart,
+        at_login,
+        doctor,
+        start_json,
+        detach_and_backup,
+        ctrl_c,
+        publish,
+        waiting_list,
+        lab_recipe,
+    ],
 )
 def test_feature(tmp_path, feature, kind):
     with kind(tmp_path) as run:

@@ -27,6 +27,7 @@ from geo_diloco.learner.distributed.learner import DistributedLearner
 from geo_diloco.learner.evaluation.measuring import PassSettings
 from geo_diloco.learner.evaluation.requested import offer_evaluation
 from geo_diloco.learner.evaluation.site import EvaluatingPeer, EvaluationSettings, site_evaluation
+from geo_diloco.learner.loop.balancing import ExpertBalancer
 from geo_diloco.learner.loop.host_masters import HostOptimizer, HostTrainingState, leave_masters_on_host
 from geo_diloco.learner.loop.loss_scaling import LoopPrecision
 from geo_diloco.learner.state.muon import MuonWithAdamW, hidden_matrices, make_muon
@@ -162,6 +163,7 @@ def _train(peer: TrainingPeer, on_start: Callable[[], None]) -> TrainingSummary:
     settings = PassSettings(lambda: mixed_precision(peer.device, precision.dtype), leave_float16)
     site = site_evaluation(peer, learner, settings.precision)
     _offer_evaluation(peer, learner, settings)
+    balancer = ExpertBalancer(model, peer.manifest, peer.device, learner.report_metrics, is_parallel=_is_parallel(peer))
 
     def train_on(batch: Batch) -> Tensor | None:
         """Repeat the batch until its step is not skipped. Return its loss, or None if training should end."""
@@ -170,6 +172,7 @@ def _train(peer: TrainingPeer, on_start: Callable[[], None]) -> TrainingSummary:
         on_norm = learner._note_gradient_norm if wants_norm else None
         while (loss := passes.run(batch)) is not None:
             if optimizer_step(model, optimizer, gradient_clip=clip, scaler=precision.scaler, on_norm=on_norm):
+                balancer.step()
                 return loss
             overflows_forward = not _is_parallel(peer) and not loss.isfinite()  # ranks have different losses
             if overflows_forward or precision.overflows_unscaled:
@@ -223,7 +226,7 @@ def _offer_evaluation(peer: TrainingPeer, learner: Learner, settings: PassSettin
 
 
 def _batches(peer: TrainingPeer) -> Iterable[Batch]:
-    is_plain = peer.manifest.data.chat is None and peer.manifest.adaptive is None
+    is_plain = not peer.manifest.data.has_masks and peer.manifest.adaptive is None
     batches: Iterable[Batch] = peer.data() if is_plain else peer._planned_batches()
     return map(at_full_length, batches) if peer.config.compile else batches
 
@@ -273,7 +276,7 @@ def _make_passes(peer: TrainingPeer, learner: Learner, precision: LoopPrecision)
 
     def loss(model: nn.Module, batch: Batch) -> Tensor:
         with mixed_precision(batch.device, precision.dtype):
-            return training_loss(model, batch)
+            return training_loss(model, batch, z_loss=peer.manifest.inner.z_loss)
 
     return ParallelPasses(learner, loss, peer.config.micro_batch, precision.scale)
 
@@ -301,6 +304,7 @@ class _GradientPasses:
                     dtype=self._precision.dtype,
                     should_stop=self._is_interrupted,
                     scaler=self._precision.scaler,
+                    z_loss=self._peer.manifest.inner.z_loss,
                 )
                 if loss is not None:
                     return loss
@@ -375,6 +379,7 @@ def accumulate_gradients(
     dtype: torch.dtype,
     should_stop: Callable[[], bool],
     scaler: GradScaler | None = None,
+    z_loss: float = 0.0,
 ) -> Tensor | None:
     """Backpropagate the batch's mean loss, `micro_batch` sequences at a time (0: all), and return that loss.
 
@@ -386,7 +391,7 @@ def accumulate_gradients(
             model.zero_grad(set_to_none=True)
             return None
         with mixed_precision(batch.device, dtype):
-            loss = training_loss(model, part) * (loss_weight(part) / total)
+            loss = training_loss(model, part, z_loss=z_loss) * (loss_weight(part) / total)
         (loss if scaler is None else scaler.scale(loss)).backward()  # type: ignore[no-untyped-call]
         losses.append(loss.detach())
     return torch.stack(losses).sum()
@@ -473,15 +478,18 @@ def make_optimizer(model: nn.Module, inner: InnerSpec) -> torch.optim.Optimizer:
     taken = set(map(id, matrices))
     others = [p for p in model.parameters() if p.requires_grad and id(p) not in taken]
     if not matrices:
-        return _make_adamw(others, inner)
+        return _make_adamw(model, others, inner)
     muon = make_muon(matrices, inner)
-    return MuonWithAdamW(muon, _make_adamw(others, inner)) if others else muon
+    return MuonWithAdamW(muon, _make_adamw(model, others, inner)) if others else muon
 
 
-def _make_adamw(trained: list[nn.Parameter], inner: InnerSpec) -> torch.optim.AdamW:
+def _make_adamw(model: nn.Module, trained: list[nn.Parameter], inner: InnerSpec) -> torch.optim.AdamW:
+    decayed = {id(p) for p in trained if p.dim() >= 2}
+    if not inner.decay_embeddings:
+        decayed -= {id(each.weight) for each in model.modules() if isinstance(each, nn.Embedding)}
     groups = [
-        {"params": [p for p in trained if p.dim() >= 2], "weight_decay": inner.weight_decay},
-        {"params": [p for p in trained if p.dim() < 2], "weight_decay": 0.0},
+        {"params": [p for p in trained if id(p) in decayed], "weight_decay": inner.weight_decay},
+        {"params": [p for p in trained if id(p) not in decayed], "weight_decay": 0.0},
     ]
     return torch.optim.AdamW(
         [group for group in groups if group["params"]],
@@ -491,14 +499,16 @@ def _make_adamw(trained: list[nn.Parameter], inner: InnerSpec) -> torch.optim.Ad
     )
 
 
-def training_loss(model: nn.Module, batch: Batch) -> Tensor:
+def training_loss(model: nn.Module, batch: Batch, *, z_loss: float = 0.0) -> Tensor:
     """A model's own `training_loss(batch)` if it has one, else the next-token loss of a causal language model."""
     own = getattr(model, "training_loss", None)
+    if callable(own) and z_loss:
+        raise ModelError("inner.z_loss can't be added to this model's own training_loss; start a run without that key")
     if callable(own):
         loss = own(batch.inputs() if isinstance(batch, MaskedBatch) else batch)
         said = "training_loss(batch)"
     else:
-        loss = _hugging_face_loss(model, batch)
+        loss = _hugging_face_loss(model, batch, z_loss)
         said = "model(input_ids=..., labels=...).loss"
     if not isinstance(loss, Tensor) or loss.numel() != 1:
         raise ModelError(f"this model's {said} is no scalar tensor, so `geo-diloco join` can't train it")
@@ -510,12 +520,12 @@ def _takes_use_cache(forward: Callable[..., object]) -> bool:
     return "use_cache" in inspect.signature(forward).parameters
 
 
-def _hugging_face_loss(model: nn.Module, batch: Batch) -> object:
+def _hugging_face_loss(model: nn.Module, batch: Batch, z_loss: float) -> object:
     base = getattr(model, "get_base_model", lambda: model)()  # peft's wrapper hides the signature
     is_packed = isinstance(batch, MaskedBatch) and batch.is_packed
     options = {"use_cache": False} if is_packed or _takes_use_cache(type(base).forward) else {}
     try:
-        return next_token_loss(model, batch, options)
+        return next_token_loss(model, batch, options, z_loss=z_loss)
     except TypeError as error:
         raise ModelError(
             "this model can't be trained by `geo-diloco join`: it takes no `input_ids` and `labels` and has no "

@@ -35,7 +35,7 @@ from geo_diloco.learner.integrations.schedules import OWN_LOOP_SCHEDULE
 from geo_diloco.learner.integrations.workload import ScriptPeer
 from geo_diloco.learner.step import Learner, LearnerSetup
 from geo_diloco.learner.training_state import Optimizers, TrainingState, check_model_and_optimizers
-from geo_diloco.manifest import RunManifest
+from geo_diloco.manifest import ChatSpec, RunManifest
 from geo_diloco.models.builder import build_model, load_lora_base
 from geo_diloco.models.frozen import Placement
 from geo_diloco.models.isolation import disable_cache
@@ -346,7 +346,7 @@ class Peer:
         manifest = self.manifest
         layout = learner_layout(model, manifest, self._layout)
         load_lora_base(model, manifest.model, self._assets)
-        if manifest.data.chat is not None:
+        if manifest.data.has_masks:
             disable_cache(model)
         return layout
 
@@ -592,7 +592,8 @@ class Peer:
             for rows in self._reader.batches(self._learner):
                 yield as_batch(rows, spec)
 
-        return PeerDataset(read if self.rank == 0 else None, chat=spec.chat)
+        masks = ChatSpec(packing=True) if spec.mask_documents else spec.chat
+        return PeerDataset(read if self.rank == 0 else None, chat=masks)
 
     def batches(self, *, adaptive: bool = False) -> Iterator[dict[str, Tensor]]:
         """Iterate over this learner's training data as model arguments. Unlike `data`, this also works in chat runs.
@@ -603,7 +604,8 @@ class Peer:
 
         Yields:
             The arguments of `model(**batch)`, on the CPU: `input_ids`, and `labels` with -100 where masked. A chat run
-            adds `position_ids`, which keep packed examples apart, or `attention_mask` without packing.
+            adds `position_ids`, which keep packed examples apart, or `attention_mask` without packing. A run with
+            `data.mask_documents` adds `position_ids` too.
 
         Raises:
             UserError: If iteration starts before `learner` or `attach` was called.
@@ -632,12 +634,14 @@ class Peer:
             labels.
 
         Raises:
-            UserError: In a chat run, which needs `batches`, or if iteration starts before there is a learner.
+            UserError: In a chat run or with `data.mask_documents`, which need `batches`, or if iteration starts before
+                there is a learner.
             DataError: During iteration, if the training data cannot be read.
         """
-        if self.manifest.data.chat is not None:
+        if self.manifest.data.has_masks:
+            reason = "trains on chats" if self.manifest.data.chat else "keeps documents apart"
             raise UserError(
-                "peer.data() has no loss masks, and this run trains on chats; use `for batch in peer.batches()` with "
+                f"peer.data() has no loss masks, and this run {reason}; use `for batch in peer.batches()` with "
                 "`model(**batch)`, or peer.dataset()"
             )
         return cast("Iterator[Tensor]", self._training_batches(adaptive=adaptive))
@@ -646,8 +650,8 @@ class Peer:
         """Return the held-out sequences of this peer's data.
 
         Returns:
-            Batches on the CPU. For plain text, each is a tensor of token ids, like those of `data`. In a chat run, each
-            is an object whose `inputs()` returns the arguments for the model, like those of `batches`.
+            Batches on the CPU. For plain text, each is a tensor of token ids, like those of `data`. In a chat run, and
+            with `data.mask_documents`, each is an object whose `inputs()` returns the arguments for the model.
 
         Raises:
             DataError: If the data cannot be read.

@@ -182,7 +182,7 @@ class DistributedPeer(Peer):
             whole = torch.from_numpy(batch.astype(np.int64))
             spec = self.manifest.data
             own = whole.tensor_split(self.world_size)[self.rank]
-            if spec.chat is not None:
+            if spec.has_masks:
                 share = loss_weight(as_batch(own, spec)) / loss_weight(as_batch(whole, spec))
             else:
                 share = len(own) / len(whole)

@@ -272,7 +272,7 @@ class ModelMemory:
         data, guess = self._manifest.data, self._guess_activations(work)
         if guess.saved < COUNTED_BYTES_MIN:
             return guess
-        has_mask = data.chat is not None or 1 < self._setting("sliding_window") <= data.sequence_length
+        has_mask = data.has_masks or 1 < self._setting("sliding_window") <= data.sequence_length
         kind = PassKind(data.sequence_length, work.is_half, has_mask, work.on_cpu, work.fused_attention)
         kind = replace(kind, has_half_weights=work.is_half and work.is_sharded)
         plain = count_activations(self._spec, kind) or guess

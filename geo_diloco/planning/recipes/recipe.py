@@ -44,8 +44,9 @@ from geo_diloco.manifest import (
 )
 from geo_diloco.manifest.codec_defaults import SPARSE_DOWN, SPARSE_UP, fallbacks, with_codec_defaults
 from geo_diloco.manifest.codecs import typical_bits
-from geo_diloco.models.builder import base_layout, build_model, build_skeleton, run_layout
+from geo_diloco.models.builder import base_layout, build_model, build_skeleton, run_layout, shared_skeleton
 from geo_diloco.models.corpus import list_files
+from geo_diloco.models.experts import unbalanced_warning
 from geo_diloco.models.pretrained import context_length, resolve_manifest
 from geo_diloco.numerics.fragments import named_trainable
 from geo_diloco.planning.recipes.inspection import Inspection, SampledSource, Segments, epoch_tokens, inspect
@@ -312,6 +313,8 @@ def _corpus_recipe(
     manifest = resolve_manifest(RunManifest(model=model, data=data), note)
     parameters = sum(run_layout(manifest).num_elements)
     total = parameters + (sum(base_layout(manifest.model).num_elements) if model.lora else 0)
+    if model.factory is None and (warning := unbalanced_warning(manifest, shared_skeleton(manifest.model))):
+        note(warning)
     if data.source == "stdlib" and not data.mix:
         tokens = STDLIB_BYTES // (1 if manifest.data.tokenizer == "bytes" else BYTES_PER_TOKEN)
         manifest = choose_settings(manifest, total, tokens, on_gpu=on_gpu, wishes=wishes, trained=parameters)

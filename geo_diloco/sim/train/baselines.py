@@ -15,6 +15,7 @@ from dataclasses import dataclass
 import torch
 from torch import nn
 
+from geo_diloco.data.chat.batch import as_batch
 from geo_diloco.data.tokens import Batches, batches_for
 from geo_diloco.learner.evaluation.heldout import Evaluator
 from geo_diloco.learner.loop.builtin import inner_step, make_optimizer, training_loss
@@ -125,8 +126,8 @@ class _Replica:
         progress = (self.start_step + self._trained) / (self.start_step + self._num_batches)
         for group in self._optimizer.param_groups:
             group["lr"] = inner.learning_rate * warm * schedule_factor(progress, inner)
-        batches = [self._stream(index).next_batch() for index in indices]
-        loss = torch.stack([training_loss(self.model, batch) for batch in batches]).mean()
+        batches = [as_batch(self._stream(index).next_batch(), self._manifest.data) for index in indices]
+        loss = torch.stack([training_loss(self.model, batch, z_loss=inner.z_loss) for batch in batches]).mean()
         inner_step(self.model, self._optimizer, loss, gradient_clip=inner.gradient_clip)
         self._steps += 1
         self._trained += len(batches)

@@ -14,6 +14,7 @@ from dataclasses import dataclass, replace
 import torch
 from torch import Tensor, nn
 
+from geo_diloco.data.chat.batch import as_batch
 from geo_diloco.data.tokens import Batches, batches_for
 from geo_diloco.learner.checkpoint.store import LearnerCheckpoint
 from geo_diloco.learner.loop.builtin import inner_step, make_optimizer, training_loss
@@ -187,11 +188,12 @@ class TrainingLoop(Reporter):
         assert learner is not None and stream is not None
         behaviour = self.behaviour
         batch = behaviour.inputs(stream.next_batch(), self.generator)
-        loss = training_loss(self._model, batch)
+        manifest = self._world.manifest
+        loss = training_loss(self._model, as_batch(batch, manifest.data), z_loss=manifest.inner.z_loss)
         rates = [(group, group["lr"]) for group in learner.optimizer.param_groups if behaviour.lr != 1]
         for group, rate in rates:
             group["lr"] = rate * behaviour.lr
-        clip = self._world.manifest.inner.gradient_clip
+        clip = manifest.inner.gradient_clip
         inner_step(self._model, learner.optimizer, -loss if behaviour.ascent else loss, gradient_clip=clip)
         for group, rate in rates:
             group["lr"] = rate
