@@ -125,26 +125,28 @@ def loss_trend(status: RunStatus) -> Trend:
     since = max(status.rollback, sequences_amended_at(status))
     # A new syncer evaluates the same weights again, which says nothing about the trend.
     losses = [*{commits: loss for seq, commits, loss in rows if seq >= since and math.isfinite(loss)}.values()]
+    change = (" since the rollback" if since == status.rollback else " since the amendment") if since else ""
     if not losses:
-        change = " since the rollback" if since == status.rollback else " since the amendment"
-        return Trend("unknown", f"No held-out loss has been recorded{change if since else ''}.")
+        return Trend("unknown", f"No held-out loss has been recorded{change}.")
     if len(losses) == 1:
         return Trend("unknown", f"Held-out loss is {losses[0]:.4f}; a trend needs a second evaluation.")
+    is_first_comparable = rows[0][0] >= sequences_amended_at(status) and math.isfinite(rows[0][2])
+    began = f"; it began at {rows[0][2]:.4f}" if is_first_comparable else ""
     size = min(max(1, len(losses) // 3), TREND_ROWS_MAX)
     before, after = median(losses[-2 * size : -size]), median(losses[-size:])
     if status.finished:
         before, after = losses[0], losses[-1]
     tolerance = RISING_AT_ONCE if size == 1 and not status.finished else RISING
     if after > before + tolerance * abs(before):
-        return Trend("rising", f"Held-out loss rose from {before:.4f} to {after:.4f}.")
+        return Trend("rising", f"Held-out loss rose from {before:.4f} to {after:.4f}{change}.")
     if len(losses) < FLAT_ROWS_MIN:
         before = max(before, losses[0])  # too early to call a plateau
     if after < before - IMPROVING * abs(before):
         first, last = (losses[0], losses[-1]) if losses[-1] < losses[0] else (before, after)
-        return Trend("improving", f"Held-out loss fell from {first:.4f} to {last:.4f}.")
+        return Trend("improving", f"Held-out loss fell from {first:.4f} to {last:.4f}{change}{began * bool(since)}.")
     if len(losses) < FLAT_ROWS_MIN and not status.finished:
         return Trend("unknown", f"Held-out loss is {losses[-1]:.4f}; a trend needs more evaluations.")
-    return Trend("flat", f"Held-out loss is level at {losses[-1]:.4f}; it began at {losses[0]:.4f}.")
+    return Trend("flat", f"Held-out loss is level at {losses[-1]:.4f}{began}.")
 
 
 def _metric_trend(status: RunStatus, reported: ReportedInfo) -> Trend:
@@ -181,7 +183,7 @@ def time_left(status: RunStatus, *, is_stalled: bool) -> tuple[float | None, str
     if not status.has_end:
         if status.is_script_run:
             return None, "No learner's script has set the run's length; `geo-diloco finish` ends it."
-        return None, "The run has no stop rule; `geo-diloco amend` can set one."
+        return None, "The run has no stop rule; `geo-diloco finish RUN --cooldown TOKENS` ends it after a cooldown."
     if rule.deadline_s == 0:
         return 0.0, "The run has reached its limit and is finishing."
     limits = []

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from itertools import groupby
 from statistics import fmean, median
 
-from geo_diloco.monitoring.changes import change_text
+from geo_diloco.monitoring.changes import change_text, cooldown_seq
 from geo_diloco.monitoring.health import Problem, assess
 from geo_diloco.monitoring.outlook import exact_scores, share_done
 from geo_diloco.protocol.reasons import Why
@@ -16,6 +16,8 @@ from geo_diloco.runtime.wire.status import RunStatus, ScheduleInfo
 
 SHARE_MAX = 0.99
 SMOOTHING_S = 60.0
+FORECAST_SHARE_MAX = 0.9
+"""After this share of a run, the rate has decayed too far for advice to lengthen it."""
 FORECAST_STEPS = 10
 """After this many steps, learners have warmed up and chosen the size of their steps."""
 _SHOWN_BY_MACHINES = ("starting", "no_learners", "below_quorum", "learners_paused", "new_syncer")
@@ -132,7 +134,8 @@ def _forecast(status: RunStatus, machines: Sequence[MachineProgress], share: flo
     rates = [each.tokens_per_s for each in machines if each.tokens_per_s]
     if len(rates) < 2 or status.plan is None or status.schedule is None or not status.epoch:
         return None
-    if not status.schedule.stop_tokens:
+    is_ending = share >= FORECAST_SHARE_MAX or cooldown_seq(status.rules) is not None
+    if not status.schedule.stop_tokens or is_ending:
         return None
     if median(each.step for each in status.learners if each.connected) < FORECAST_STEPS:
         return None

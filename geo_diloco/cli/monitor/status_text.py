@@ -128,6 +128,8 @@ def _loss_lines(status: RunStatus, *, verbose: bool = False) -> list[str]:
     for each in status.heldout_sources[:32]:
         measured = "no held-out data" if each.loss is None else f"{each.loss:.4f}"
         lines.append(f"  {plain_text(each.name)} (weight {each.weight:.0%}): {measured}")
+    if status.heldout and (excluded := status.rules.get("exclude")) and excluded.value:
+        lines.append("  excluded files are still among the held-out data, so that the losses stay comparable")
     if reported := status.reported_values:
         lines.append("reported by the learners (median):")
         lines += [f"  {plain_text(name)}: {value:.4g}" for name, value in reported.items()]
@@ -339,7 +341,8 @@ def _learner_lines(status: RunStatus, *, verbose: bool = True) -> list[str]:
     if not status.learners and status.role != "syncer":
         return []  # only the syncer knows them
     lines = ["learners:" if status.learners else "no learners yet"]
-    for learner in status.learners:
+    unseen = [each for each in status.learners if not (each.connected or each.step or each.host or verbose)]
+    for learner in (each for each in status.learners if each not in unseen):
         loss = "-" if learner.loss is None else f"{learner.loss:.4f}"
         loss += "" if learner.heldout is None else f", held-out {learner.heldout:.4f}"
         decimals = 2 if status.is_script_run else 0
@@ -352,6 +355,8 @@ def _learner_lines(status: RunStatus, *, verbose: bool = True) -> list[str]:
         lines.append(f"  {status.peer_names.id_of(learner.peer)}  {plain_text(learner.host)}  {state}")
         lines += [f"    {plain_text(learner.lag)}"] if learner.lag else []
         lines += [f"    {plain_text(learner.uplink)}"] if learner.uplink and (verbose or learner.lag) else []
+    if unseen:
+        lines.append(f"  {len(unseen):,} earlier learner(s) have not connected since this syncer started")
     return lines
 
 

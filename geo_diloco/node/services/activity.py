@@ -35,6 +35,12 @@ class CommitMark(NamedTuple):
     """The unweighted mean time of the fragments' last commits."""
 
 
+class _BeforeStall(NamedTuple):
+    last: CommitMark
+    tokens_per_s: float
+    resumed_at: float
+
+
 def _rates_between(first: CommitMark, last: CommitMark) -> tuple[float, float]:
     """Return commits and tokens per second, timing each fragment from one of its own commits to another.
 
@@ -63,6 +69,7 @@ class ActivityMeter:
         self._spacing_s = SPACING_S
         self._shortage_at: float | None = None
         self._no_syncer_at: float | None = None
+        self._before_stall: _BeforeStall | None = None
         self._seen_at: dict[int, float] = {}
         self._fragment_at: dict[int, float] = {}
 
@@ -108,6 +115,7 @@ class ActivityMeter:
         mark, window = CommitMark(now, ledger.num_commits, ledger.tokens_total()), self._window
         if window and (mark.commits < window[-1].commits or mark.tokens < window[-1].tokens):  # a reform
             window.clear()
+            self._before_stall = None
             self._history, self._seen_at, self._fragment_at, self.backlog_seq = [], {}, {}, ledger.seq
         backlog, known = self.backlog_seq, self._seen_at
         if backlog is None or not ledger.timeline or ledger.timeline[-1].seq <= backlog:
@@ -118,6 +126,8 @@ class ActivityMeter:
         if (resumed_at := self._stall_end(now)) is not None:
             self._record_stall(resumed_at)
         if self._rates(now).commits_per_s == 0:  # a stall says nothing about the rate after it
+            if window and (rate := self._rates(window[-1].at).tokens_per_s):
+                self._before_stall = _BeforeStall(window[-1], rate, now)
             window.clear()
             self._fragment_at.clear()
         self._fragment_at |= {
@@ -186,6 +196,10 @@ class ActivityMeter:
         cycle_s = self._fragments * (last.at - first.at) / (last.commits - first.commits)
         timed = next((each for each in self._window if each.tokens_at is not None and each.at < last.at), first)
         commits, tokens = _rates_between(timed, last)
+        if (stall := self._before_stall) and last.at - stall.resumed_at < WINDOW_S:
+            # Learners may have trained through the stall, and their backlog is no sign of speed.
+            across = (last.tokens - stall.last.tokens) / (last.at - stall.last.at)
+            tokens = min(tokens, max(stall.tokens_per_s, across))
         if age > max(IDLE_S, 3 * cycle_s):
             commits = tokens = 0.0
         return ActivityInfo(idle_s=age, commit_age_s=age, commits_per_s=commits, tokens_per_s=round(tokens, 3))

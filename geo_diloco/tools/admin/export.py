@@ -405,27 +405,42 @@ def _parse_source(source: Path | str | Invite) -> Path | Invite:
     )
 
 
-def _snapshot_weights(folder: RunDir, name: str | int) -> StoredWeights:
-    """Return a snapshot. The final model takes the place of the "best" one if the archive lacks it and it is no worse.
+class FinalModel(NamedTuple):
+    weights: StoredWeights
+    cost: float | None
+    is_best: bool
+    """Whether it is no worse than the archive's best snapshot."""
+
+
+def unarchived_final(folder: RunDir) -> FinalModel | None:
+    """Return the model of a finished run, unless the folder's archive has it with its loss.
 
     A standby's archive does not follow the syncer's measurements, and a full disk keeps weights out of any archive.
     """
-    archived = from_archive(folder, name)
-    if str(name).strip().lower() != "best" or archived.heldout_loss is None:
-        return archived
     with suppress(RunDirError, OSError):  # snapshots stay usable beside a damaged chain
         final = next((each for each in stored_weights(folder) if each.is_final), None)
-        measured = {each.commit: each for each in folder_archive(folder).records() if each.loss is not None}
-        if final is None or final.commit in measured or archived.commit not in measured:
-            return archived
+        records = folder_archive(folder).records()
+        if final is None or any(each.commit == final.commit and each.loss is not None for each in records):
+            return None
         manifest = read_manifest(folder)
         status = _status_of(folder, manifest)
         first_seq = max(final.rollback, sequences_amended_at(status))
         costs = [signed(manifest.script, value) for seq, _, _, value in _curve(status) if seq >= first_seq]
-        is_comparable = bool(measured[archived.commit].sequences) or not sequences_amended_at(status)
-        if costs and (costs[-1] <= archived.heldout_loss or not is_comparable):
-            return final
-    return archived
+        best = best_snapshot(records)
+        if not costs or best is None or best.loss is None:
+            return FinalModel(final, costs[-1] if costs else None, is_best=False)
+        is_comparable = bool(best.sequences) or not sequences_amended_at(status)
+        return FinalModel(final, costs[-1], is_best=costs[-1] <= best.loss or not is_comparable)
+    return None
+
+
+def _snapshot_weights(folder: RunDir, name: str | int) -> StoredWeights:
+    """Return a snapshot, of which the final model counts as one."""
+    final = unarchived_final(folder)
+    wanted = str(name).strip().lower()
+    if final is not None and (wanted == str(final.weights.commit) or (wanted == "best" and final.is_best)):
+        return final.weights
+    return from_archive(folder, name)
 
 
 def _status_of(folder: RunDir, manifest: RunManifest) -> RunStatus:

@@ -40,16 +40,17 @@ def list_snapshots(run_dir: Path | str) -> list[dict[str, Any]]:
         measured), the time `saved_at`, and whether it is the `best`. Weights that a rollback has discarded are never
         the best, nor are those measured on other sequences than the newest snapshot. In a script run, `reported` maps
         the selected metric to the value that the learners reported. `kept_tokens` is None unless the snapshot is kept
-        for good, and then the tokens that were merged into it.
+        for good, and then the tokens that were merged into it. Once the run has ended, its final model is listed too.
 
     Raises:
         RunDirError: The folder has no readable manifest.
     """
     folder = serving_folder(Path(run_dir))
-    script = read_manifest(folder).script
+    manifest = read_manifest(folder)
+    script = manifest.script
     records = folder_archive(folder).records()
     best = best_snapshot(records)
-    return [
+    rows = [
         {
             "snapshot": each.commit,
             **_measures(each.loss, script),
@@ -59,6 +60,20 @@ def list_snapshots(run_dir: Path | str) -> list[dict[str, Any]]:
         }
         for each in records
     ]
+    has_ended = bool(rows) and ended_status(manifest.run_id(), [folder]) is not None
+    return _with_final_model(rows, folder, script) if has_ended else rows
+
+
+def _with_final_model(rows: list[dict[str, Any]], folder: RunDir, script: ScriptSpec | None) -> list[dict[str, Any]]:
+    from geo_diloco.tools.admin.export import unarchived_final  # imports torch
+
+    if (final := unarchived_final(folder)) is None:
+        return rows
+    commit = final.weights.commit
+    unsaved = {"snapshot": commit, "saved_at": folder.chain.stat().st_mtime, "kept_tokens": None}
+    own = next((each for each in rows if each["snapshot"] == commit), unsaved)
+    others = [each | {"best": each["best"] and not final.is_best} for each in rows if each is not own]
+    return [*others, own | _measures(final.cost, script) | {"best": final.is_best}]
 
 
 def _measures(cost: float | None, script: ScriptSpec | None) -> dict[str, Any]:

@@ -94,6 +94,8 @@ def status(changes):
         ({"activity": {"idle_s": 9000}, "waiting": [{"due_ms": 5}]}, "healthy"),
         (learner("away") | {"schedule": {"deadline_s": 0}}, "healthy"),
         (learner("away") | {"finished": True}, "finished"),
+        ({"reported": {"latest": {"idle_experts": 0.01}}}, "healthy"),
+        ({"reported": {"latest": {"idle_experts": 0.875}}}, "degraded experts_idle"),
         ({"commits": 0}, "starting"),
         (learner("starting"), "starting starting"),
         ({"commits": 0, "learners": [], "activity": {"idle_s": 300}}, "starting no_learners"),
@@ -278,6 +280,30 @@ def test_the_trend_ignores_noise_and_losses_before_a_rollback():
     cases = losses(5), losses(5, 4), losses(*[2] * 8, 2.1), losses(1, 1, 1, 1, 3, 2) | {"rollback": 4}
     assert [assess(status(each)).learning.state for each in cases] == ["unknown", "improving", "flat", "improving"]
     assert assess(status(losses(5, 5))).learning.state == "unknown"
+
+
+def test_the_trend_after_a_rollback_keeps_the_first_loss():
+    def text(*after):
+        return assess(status(losses(7, 4, 5, *after) | {"rollback": 3})).learning.text
+
+    assert text(3.5, 3) == "Held-out loss fell from 3.5000 to 3.0000 since the rollback; it began at 7.0000."
+    assert text(*[3.5] * 9) == "Held-out loss is level at 3.5000; it began at 7.0000."
+
+
+def test_a_run_without_an_end_is_pointed_to_the_cooldown():
+    assert "finish RUN --cooldown" in assess(status({})).eta_text
+
+
+def test_learners_of_which_nothing_is_known_are_only_counted():
+    known = status({}).model_dump()["learners"]
+    text = "\n".join(status_lines(status({"learners": [*known, {"peer": A}, {"peer": C}]}), verbose=False))
+    assert "away" not in text and "2 earlier learner(s) have not connected" in text
+
+
+def test_the_held_out_loss_says_that_it_keeps_excluded_files():
+    excluded = {"rules": {"exclude": {"value": "bad.jsonl", "amended_at": 4}}}
+    said = ["still among the held-out data" in str(status_lines(status(losses(5) | each))) for each in ({}, excluded)]
+    assert said == [False, True]
 
 
 def test_a_falling_loss_stays_falling_when_a_new_syncer_repeats_an_evaluation():

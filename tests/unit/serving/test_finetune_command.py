@@ -176,6 +176,22 @@ def test_the_view_counts_unmerged_work_and_keeps_names_as_text():
     assert "skipped: too small" in text
 
 
+@pytest.mark.parametrize(("tokens", "cooldown", "is_advised"), [(100, 0, True), (990, 0, False), (100, 50, False)])
+def test_a_run_that_is_ending_gets_no_advice_to_train_longer(tokens, cooldown, is_advised):
+    status = RunStatus.model_validate(
+        {
+            "learners": [{"connected": True, "step": 1000}] * 2,
+            "tokens_total": tokens,
+            "epoch": 1.0,
+            "plan": {"token_factor": 1.22},
+            "schedule": {"stop_tokens": 1000},
+            "rules": {"cooldown_from": {"value": cooldown, "amended_at": 7}},
+        }
+    )
+    machines = [MachineProgress(name=name, state="training", tokens_per_s=5.0) for name in "ab"]
+    assert (training_progress(status, machines).forecast is not None) == is_advised
+
+
 def test_the_time_left_falls_smoothly_although_its_estimate_doubles_between_reports():
     countdown = Countdown()
     shown = [countdown.update((600 - now) * (0.7 + now % 15 / 21), now) for now in range(540)]

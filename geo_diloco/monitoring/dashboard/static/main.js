@@ -84,7 +84,7 @@ function showProgress(status, { state, learning, eta_s: eta, eta_text: etaText }
   byId("progress").value = status.progress ?? 0;
   const isLive = !status.finished && !isStale;
   fill("tokens-title", `${unitOf(status)} merged`);
-  fill("rate-title", `Average ${unitOf(status).toLowerCase()}/s`);
+  fill("rate-title", `Recent ${unitOf(status).toLowerCase()}/s`);
   byId("learning-rate-card").hidden = byId("schedule-card").hidden = status.is_script_run;
   fill("tokens", compact(status.tokens_total));
   fill("epoch", status.epoch?.toFixed(2) ?? NONE);

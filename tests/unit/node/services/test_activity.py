@@ -38,6 +38,10 @@ def test_a_stall_has_no_rate_and_does_not_lower_the_next():
     assert metered([10, 20, 30, 9000, 9010, 9020]).activity(9020).tokens_per_s == 5
 
 
+def test_the_work_of_an_outage_is_not_taken_for_speed():
+    assert metered([10, 20, 30, 40, 140, 141, 142, 143]).activity(143).tokens_per_s == 5
+
+
 def test_a_past_stall_stays_in_the_history():
     assert metered([10, 20, 30, 40, 120, 130]).throughput(130) == [(90, 5.83), (20, 0), (0, 5)]  # before each was timed
 

@@ -63,6 +63,15 @@ def test_a_snapshot_of_the_final_commit_is_final(root, snapshot, is_final):
     assert facts(root / "founder", snapshot=snapshot)["final"] is is_final
 
 
+def test_the_final_model_is_listed_although_the_archive_lacks_it(root):
+    *_, archived = list_snapshots(root / "founder")
+    shutil.rmtree(root / "founder/snapshots/14")
+    *_, listed = rows = list_snapshots(root / "founder")
+    assert listed | {"saved_at": 0} == archived | {"saved_at": 0}
+    assert sum(each["best"] for each in rows) == 1
+    assert facts(root / "founder", snapshot=14)["final"]
+
+
 def test_a_discarded_snapshot_is_not_the_best(root, as_if_running):
     """The folder's release did not record its rollback, which went back from commit 8 to 6."""
     snapshots = root / "first/snapshots"
