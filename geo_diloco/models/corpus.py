@@ -9,6 +9,7 @@ from contextlib import closing, suppress
 from dataclasses import replace
 from functools import cache, partial
 from pathlib import Path
+from typing import NamedTuple
 
 from torch import nn
 
@@ -31,6 +32,13 @@ from geo_diloco.models.isolation import is_recurrent, isolates, may_isolate
 Note = Callable[[str], None]
 
 
+class RunReading(NamedTuple):
+    """What decides the tokens of a run, besides its manifest."""
+
+    assets: Path
+    revision: int = READING_REVISION
+
+
 def list_files(
     source: str,
     part: DataSpec,
@@ -40,13 +48,13 @@ def list_files(
     released: Released | None = None,
     advice: DataAdvice | None = None,
     lent: LentFolder | None = None,
-    assets: Path | None = None,
-    revision: int = READING_REVISION,
+    run: RunReading | None = None,
 ) -> FileList:
     """List the files of a source that the user chose, and report what is left out or inferred.
 
-    Without `assets`, the manifest must be the user's own, since its tokenizer may be opened by name.
+    Without `run`, the manifest must be the user's own, since its tokenizer may be opened by name.
     """
+    assets, revision = run or (None, READING_REVISION)
     special = cache(partial(special_tokens, manifest, assets))
     find = partial(discover, vocabulary=vocabulary_of(manifest.model), revision=revision, special_tokens=special)
     corpus = find(Location(source, lent=lent), part, released=released, advice=advice)

@@ -44,7 +44,7 @@ from geo_diloco.data.tokenizer import Encoder
 from geo_diloco.errors import DataError, ModelError
 from geo_diloco.manifest import SCRIPT_SHARES, DataSpec, Digest, RunManifest
 from geo_diloco.models.builder import vocabulary_of
-from geo_diloco.models.corpus import list_files, prepare_chat, prepare_masks, run_encoder
+from geo_diloco.models.corpus import RunReading, list_files, prepare_chat, prepare_masks, run_encoder
 from geo_diloco.models.template_tokens import untrained_template_tokens
 from geo_diloco.node.corpus_index import FILES_ASSET, INDEX_ASSET, SPANS_ASSET, asset_name, read_files, read_index
 from geo_diloco.node.folder.corpus_summary import CorpusSummary, has_summary, read_summary, write_summary
@@ -142,7 +142,7 @@ def prepare_corpus(
         ]
         try:
             pairs = zip(sources, spec.parts(), strict=True)
-            files = [list_files(*each, manifest, note, assets=store.root) for each in pairs]
+            files = [list_files(*each, manifest, note, run=RunReading(store.root)) for each in pairs]
             if spec.chat is None and any(each.is_chat for each in files):
                 manifest = prepare_chat(manifest, store.root, note, model)
                 _check_template_is_trained(manifest, store.root, model)
@@ -330,8 +330,8 @@ def find_files(
         released = _released_rules(manifest)
         return list_files(source, manifest.data.parts()[part], manifest, note, released=released, lent=lent)
     described = described_source(manifest, folder.assets, part)
-    revision = read_summary(folder.assets).reading_revision
-    files = list_files(source, described, manifest, note, lent=lent, assets=folder.assets, revision=revision)
+    run = RunReading(folder.assets, read_summary(folder.assets).reading_revision)
+    files = list_files(source, described, manifest, note, lent=lent, run=run)
     if manifest.data.tokenizer == "bytes" and not files.is_tokenised and _has_token_files(manifest, folder, part):
         problem = "the run trains on token files and has no tokenizer, so this text is read as bytes"
         log.note("data", f"{source}: {problem}; give token files like the run's", level="warning")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from dataclasses import replace
@@ -108,7 +109,8 @@ class Site:
         url = (public_url(self.url) if plain else self.url) + self.target(route)
         set_authorizer(self.session, lambda request, _: request.headers.update(headers))
         async with self.session.request(route.method, url, data=body) as response:
-            reached_handler = response.ok or (response.status == 404 and "no-cache" in await response.text())
+            lacks_service = response.status == 404 and re.search("no-cache|not-publishing", await response.text())
+            reached_handler = response.ok or lacks_service
             return "ok" if reached_handler else response.headers.get(DENIAL_HEADER, str(response.status))
 
     @asynccontextmanager

@@ -45,6 +45,7 @@ class Site:
     """The upload path of an open run's standby, with a core that only records events."""
 
     deadline = None
+    publisher = None
     serves = True
     rules = MANIFEST.rules()
     ledger = Ledger()

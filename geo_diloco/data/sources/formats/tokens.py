@@ -149,7 +149,11 @@ def _missing_end(context: Context, file: DataFile) -> int | None:
     with open_index(context.opener, file) as index:
         if index is None:
             return None
-        ends = index.document_ends(0, _SAMPLE_TOKENS)[:_SAMPLE_DOCUMENTS]
+        try:
+            ends = index.document_ends(0, _SAMPLE_TOKENS)[:_SAMPLE_DOCUMENTS]
+        except FormatError:
+            context.notes.add(file.path, "its index has no valid list of documents, so no end token is added")
+            return None
     if len(ends) < 2:
         return None
     ids = _view(context.opener.head(file, int(ends[-1]) * np.dtype(file.dtype).itemsize), file.dtype)

@@ -229,7 +229,7 @@ def test_nested_and_listed_text_is_found_and_can_be_named(tmp_path, name, shape)
     ("make", "message"),
     [
         (lambda n, text: {"content": f"Log {n}", "notes": text, "remarks": text}, "'content' has only"),
-        (lambda n, text: {"tag": f"tide {n}", "input_ids": list(range(n, n + 99))}, "'tag' has only"),
+        (lambda n, text: {"tag": f"tide {n}", "readings": list(range(n, n + 99))}, "'tag' has only"),
         (lambda n, text: {"text": "The same long notice. " * 20, "notes": text}, "'text' is the same in every row"),
     ],
 )

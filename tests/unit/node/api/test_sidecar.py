@@ -81,6 +81,8 @@ def test_every_setting_that_is_not_about_training_gets_there(name: str) -> None:
         "mirror": False,
         "backup": "s3://bucket/run",
         "backup_every": "1h",
+        "publish": "s3://bucket/public",
+        "public_url": "https://downloads.example/run",
         "congestion": "cubic",
         "log_level": "debug",
         "allow_private_urls": True,

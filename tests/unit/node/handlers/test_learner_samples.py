@@ -28,6 +28,8 @@ in_any_order = pytest.mark.parametrize("order", list(permutations(PEERS)), ids="
 class Syncer:
     """A syncer's route for samples, with a core that asks whom the test names."""
 
+    publisher = None
+
     def __init__(self, ctx):
         self.folder = ctx.run_dir
         self.core = self
