@@ -101,13 +101,17 @@ class PeerNames:
 
         return _COMMAND_OR_ID.sub(label_for, text)
 
+    def has_name(self, peer: str, name: str) -> bool:
+        """A name that several machines share is labelled with their ids."""
+        return self.labels.get(peer) in (name, f"{name} ({self.id_of(peer)})")
+
     def matching(self, wanted: str, peers: Collection[str]) -> list[str]:
         """Return those of `peers` whose own or whose machine's id begins so, or else that have this label."""
         if wanted in peers:
             return [wanted]
         start = wanted[:MACHINE_CHARACTERS]
         by_id = [each for each in peers if each.startswith(wanted) or self.machine_of(each).startswith(start)]
-        by_name = [each for each in peers if self.labels.get(each) == wanted]
+        by_name = [each for each in peers if self.has_name(each, wanted)]
         return by_id or by_name if len(wanted) >= ID_PREFIX_MIN else by_name or by_id
 
     def find(self, wanted: str, peers: Collection[str]) -> list[PeerId]:

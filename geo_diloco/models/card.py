@@ -90,7 +90,7 @@ def add_contributors(folder: Path, people: Sequence[tuple[str, str, int, int]], 
     lines = ["", "## Contributors", "", f"The run merged {total:,} {unit} from {count}."]
     lines[-1] += f" [{CONTRIBUTORS_FILE}]({CONTRIBUTORS_FILE}) lists everybody."
     lines += ["", f"| Name | Id | {unit.capitalize()} |", "|---|---|--:|"]
-    lines += [f"| {_cell(name)} | `{person}` | {tokens:,} |" for person, name, tokens, _ in leaders]
+    lines += [f"| {_cell(name) or '*Anonymous*'} | `{person}` | {tokens:,} |" for person, name, tokens, _ in leaders]
     with (folder / "README.md").open("a", encoding="utf-8") as card:
         card.write("\n".join(lines) + "\n")
     with (folder / CONTRIBUTORS_FILE).open("w", encoding="utf-8", newline="") as file:

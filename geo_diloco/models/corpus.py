@@ -88,7 +88,12 @@ def special_tokens(manifest: RunManifest, assets: Path | None) -> SpecialTokens:
         special = SpecialTokens.of(open_tokenizer(data.tokenizer, tokenizer_source(manifest).revision))
     else:
         special = SpecialTokens.of(load_tokenizer(assets / "tokenizer"))
-    return special if data.end_token is None else SpecialTokens(data.end_token, frozenset({data.end_token}))
+    if data.end_token is None:
+        return special
+    if (size := vocabulary_of(manifest.model)) is not None and data.end_token >= size:
+        problem = f"data.end_token = {data.end_token} is outside the model's vocabulary of {size}"
+        raise DataError(problem, remedy="set it to the id that ends your documents")
+    return special._replace(end=data.end_token, ids=frozenset({data.end_token}))
 
 
 def prepare_masks(manifest: RunManifest, assets: Path, model: nn.Module | None = None) -> RunManifest:
@@ -97,7 +102,7 @@ def prepare_masks(manifest: RunManifest, assets: Path, model: nn.Module | None =
     if not data.mask_documents:
         return manifest
     is_raw_text = data.tokenizer == "bytes" and not all(map(holds_token_files, data.parts()))
-    end = data.end_token if is_raw_text else special_tokens(manifest, assets).end
+    end = None if is_raw_text and data.end_token is None else special_tokens(manifest, assets).end
     if end is None:
         raise DataError(
             "data.mask_documents needs a token that ends each document, and this run has none",

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from geo_diloco.manifest import RunManifest
+from geo_diloco.manifest import ModelSpec, RunManifest
 from geo_diloco.models.loss import balancing_weight
 from geo_diloco.numerics.parameters import persistent_buffers, plain_modules
 
@@ -61,7 +61,7 @@ def unbalanced_warning(manifest: RunManifest, skeleton: nn.Module) -> str | None
     """Say why nothing spreads the tokens over this model's experts, if that is so."""
     model: Any = getattr(skeleton, "get_base_model", lambda: skeleton)()
     layers = expert_layers(model)
-    if not layers or _has_balancing_loss(model) or trained_biases(manifest, model):
+    if not layers or _has_balancing_loss(manifest.model, model) or trained_biases(manifest, model):
         return None
     bias = next((each.bias.rpartition(".")[2] for each in layers if each.bias), None)
     if bias is None:
@@ -71,8 +71,10 @@ def unbalanced_warning(manifest: RunManifest, skeleton: nn.Module) -> str | None
     return kept if manifest.model.lora else f'{kept}; to train them, set sync.buffers = ["{bias}"]'
 
 
-def _has_balancing_loss(model: Any) -> bool:
-    is_asked_for = getattr(model.config.get_text_config(), "output_router_logits", False) and balancing_weight(model)
+def _has_balancing_loss(spec: ModelSpec, model: Any) -> bool:
+    """A published config's switch is overruled in training, but not in a shared skeleton."""
+    is_on = spec.pretrained is not None or getattr(model.config.get_text_config(), "output_router_logits", False)
+    is_asked_for = is_on and balancing_weight(model)
     with suppress(OSError, TypeError):
         return bool(is_asked_for) and "load_balancing_loss" in inspect.getsource(type(model).forward)
     return bool(is_asked_for)

@@ -210,14 +210,15 @@ def lab_recipe(run):
     run.join_with_standby()
     run.wait_merges()
     standby = run.folder(of_standby=True)
-    run.wait(lambda: len((run.syncers_status().get("election") or {}).get("standbys") or ()) > 1, "the standby")
-    run.command("owner", "handover", run.founder)
+    run.stop("owner", signal.SIGKILL)
+    run.serve("--detach")
+    assert run.ended("owner") == 0
     run.wait_merges(standby)
     run.wait(lambda: "idle_experts" in str(run.syncers_status(standby).get("reported")), "the experts' report")
-    run.command("owner", "export", run.founder, "--to", run.root / "model")
+    run.command("owner", "export", standby, "--to", run.root / "model")
     weights = load_file(run.root / "model/model.safetensors")
     assert weights["model.layers.1.mlp.gate.e_score_correction_bias"].any()
-    assert "adding the end token (id 0)" in (run.founder / "log.jsonl").read_text()
+    assert "adding the end token (id 0)" in run.command("owner", "preview", "run.toml")
 
 
 @pytest.mark.parametrize("kind", [SingleRun, RunOfGroup], ids=["single", "group"])

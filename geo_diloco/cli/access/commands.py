@@ -105,7 +105,7 @@ def access(
     roles: Annotated[bool, typer.Option("--roles", help="Enforce roles in an older run. This is permanent.")] = False,
     publish: Annotated[bool, typer.Option("--publish", help="Send the saved policy to the run again.")] = False,
     hide_name: Annotated[
-        str, typer.Option(metavar="PERSON", help="Take a name out of the status and the export. Give it, or its id.")
+        str, typer.Option(metavar="PERSON", help="Take a name off the status, the page and the export. Or give its id.")
     ] = "",
     show_name: Annotated[str, typer.Option(metavar="PERSON", help="Undo --hide-name.")] = "",
     contacts: options.Contacts = None,

@@ -26,11 +26,12 @@ class SpecialTokens(NamedTuple):
 
     end: int | None
     ids: frozenset[int] | None = None
+    padding: int | None = None
 
     @classmethod
     def of(cls, tokenizer: Any) -> SpecialTokens:
         added = (index for index, token in tokenizer.added_tokens_decoder.items() if token.special)
-        return cls(tokenizer.eos_token_id, frozenset({*tokenizer.all_special_ids, *added}))
+        return cls(tokenizer.eos_token_id, frozenset({*tokenizer.all_special_ids, *added}), tokenizer.pad_token_id)
 
 
 @dataclass(frozen=True)

@@ -51,6 +51,8 @@ def without_loader_files(context: Context, files: list[DataFile], *, is_whole: b
         lists_shards = name == "manifest.jsonl" and has_shards and file.member is None
         if is_index or lists_shards or _CACHE.fullmatch(name):
             context.notes.add(file.path, "left out: an index or a cache of another loader")
+        elif name.endswith(".idx") and file.path.removesuffix(".idx") + ".bin" in names:
+            context.notes.add(file.path, "read as the index of the .bin file beside it")
         else:
             kept.append(file)
     return _without_side_arrays(context, kept)

@@ -312,7 +312,7 @@ async def _find_run_or_its_end(join: JoinContext, *, serves: bool) -> None:
     join.log.note("join", f"{witness} shows that the run is finished; looking for its peers for {OVER_S:.0f} s")
     try:
         async with asyncio.timeout(OVER_S):
-            await _find_run(join)
+            await _find_run(join, is_over=True)
     except TimeoutError as exc:
         raise RunOverError(message) from exc
 
@@ -352,12 +352,13 @@ def _resumable_manifest(join: JoinContext, *, serves: bool) -> bytes:
     return b""
 
 
-async def _find_run(join: JoinContext, stored: bytes = b"") -> None:
+async def _find_run(join: JoinContext, stored: bytes = b"", *, is_over: bool = False) -> None:
     """Take the manifest from the directory or a contact. If neither answers in time, use the `stored` one, if any."""
     if found := await _on_this_machine(join):
         return _adopt_manifest(join, *found)
     is_unlisted = asyncio.Event()
-    searches = [asyncio.ensure_future(search(join, is_unlisted)) for search in (_by_directory, _by_contacts)]
+    ways = (_by_directory(join, is_unlisted), _by_contacts(join, is_unlisted, is_over=is_over))
+    searches = [asyncio.ensure_future(each) for each in ways]
     try:
         done, _ = await asyncio.wait(searches, timeout=ALONE_S if stored else None, return_when=asyncio.FIRST_COMPLETED)
         _adopt_manifest(join, *(done.pop().result() if done else (stored, "")))
@@ -381,7 +382,7 @@ async def _on_this_machine(join: JoinContext) -> tuple[bytes, str] | None:
     return await first_answer(urls, lambda url: try_peer(fetch(url), LOCAL_S))
 
 
-async def _by_contacts(join: JoinContext, is_unlisted: asyncio.Event) -> tuple[bytes, str]:
+async def _by_contacts(join: JoinContext, is_unlisted: asyncio.Event, *, is_over: bool) -> tuple[bytes, str]:
     """Return the manifest and URL of the first contact with a valid proof, and learn its DHT addresses."""
     directory, backoff = join.directory, Backoff()
     quiet_until = time.monotonic() + HEAD_START_S
@@ -403,7 +404,7 @@ async def _by_contacts(join: JoinContext, is_unlisted: asyncio.Event) -> tuple[b
             directory.learn(found.contacts.maddrs)
             return found.manifest, found.url
         is_joining = directory.num_bootstraps and directory.silent_since is None and time.monotonic() < quiet_until
-        if (found or not directory.can_find) and not is_joining:
+        if (found or not directory.can_find) and not (is_joining or is_over):
             hint = f"; {no_directory_error()}" if _needs_contacts(join) else ""
             join.log.note("contacts", _describe_failures(found) + hint, level="warning")
         await backoff.wait()

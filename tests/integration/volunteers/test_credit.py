@@ -114,6 +114,9 @@ def test_credit_belongs_to_a_person_and_lasts(tmp_path):
         peers.wait(lambda: own.search(run.command("status", tmp_path / "nameless", user="ben")), "its own line")
 
         assert f"{impostor} (" in run.command("access", founder, "--hide-name", NAME, status=2)
+        (machine,) = (each["peer"][:8] for each in run.status()["learners"] if each["person"] == nameless)
+        assert nameless in run.command("access", founder, "--hide-name", machine)
+        run.command("access", founder, "--show-name", nameless)
         run.command("access", founder, "--hide-name", impostor)
         peers.wait(lambda: len(base_peers(founder)) == 5, "a base with all five machines")
         backup = tmp_path / "backup"

@@ -204,7 +204,9 @@ def probe(context: Context, file: DataFile) -> DataFile:
             if context.advice is not None:
                 context.advice.sample = RowSample([row], file.under)
             raise fields.NoTextError(
-                "the row is not an object or a string", at=position, remedy="write one per document"
+                "the row is not an object or a string",
+                at=position,
+                remedy='write one per document, such as {"text": "..."} or {"input_ids": [...]}',
             )
         if kinds.get(file.field) == "text" and (context.released or context.spec.chat is None):
             break

@@ -194,7 +194,8 @@ def bare_dtype(context: Context, file: DataFile, head: bytes) -> np.dtype[Any]:
                 f"{context.vocabulary:,} tokens; use a model with that tokenizer, or tokenise the corpus again. To "
                 'train on these ids all the same, confirm them with data.token_dtype = "uint16"'
             )
-        context.notes.add(file.path, f"no header, read as {evident} tokens (see data.token_dtype)")
+        hint = "" if evident == "uint64" else " (see data.token_dtype)"
+        context.notes.add(file.path, f"no header, read as {evident} tokens{hint}")
     return np.dtype(given or evident).newbyteorder("<")
 
 

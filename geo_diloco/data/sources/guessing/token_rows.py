@@ -18,7 +18,7 @@ from geo_diloco.data.sources.separators import missing_separator
 from geo_diloco.data.sources.streams import FormatError
 
 PADDING_RUN_MIN = 8
-"""Without a mask, a token is padding if rows of one length begin or end with this many of it."""
+"""Without a mask, a token is padding if a quarter of the rows begin or end with this many of it."""
 _UNTRAINED = {"labels": -100, "loss_mask": 0, "completion_mask": 0, "assistant_masks": 0}
 """The columns by which other trainers leave tokens out of the loss, with the value that does so."""
 
@@ -33,7 +33,7 @@ def token_rows(context: Context, file: DataFile, column: str, rows: list[Any]) -
     rows = [row for row in rows if isinstance(row, dict) and fields.kind_of(row.get(column)) == "tokens"]
     mask = next((name for row in rows for name in row if key_of(name) == MASK_NAME), None)
     how = TokenRows(mask=mask)
-    how = TokenRows(mask=mask, padding=_padding(_documents(how, column, rows)))
+    how = TokenRows(mask=mask, padding=_padding(context, _documents(how, column, rows)))
     if mask is not None:
         context.notes.add(file.path, f"reading token ids from {column!r}, without the positions that {mask!r} masks")
     else:
@@ -55,12 +55,18 @@ def _documents(how: TokenRows, column: str, rows: list[Any]) -> list[NDArray[Any
     return documents
 
 
-def _padding(rows: list[NDArray[Any]]) -> int | None:
-    if len(set(map(len, rows))) != 1 or len(rows[0]) < PADDING_RUN_MIN:
-        return None
-    edges = (edge for row in rows for edge in (row[:PADDING_RUN_MIN], row[-PADDING_RUN_MIN:]))
-    runs = Counter(int(edge[0]) for edge in edges if (edge == edge[0]).all())
-    return next((token for token, count in runs.most_common(1) if 4 * count >= len(rows) > 1), None)
+def _padding(context: Context, rows: list[NDArray[Any]]) -> int | None:
+    """The tokenizer's padding token may also separate documents, so one copy of it says nothing."""
+    special = None if context.special_tokens is None else context.special_tokens()
+    if special is not None and special.padding in _edge_runs(rows, 3 if special.padding == special.end else 2):
+        return special.padding
+    runs = _edge_runs(rows, PADDING_RUN_MIN).most_common(1)
+    return next((token for token, count in runs if 4 * count >= len(rows) > 1), None)
+
+
+def _edge_runs(rows: list[NDArray[Any]], length: int) -> Counter[int]:
+    edges = (edge for row in rows if len(row) >= length for edge in (row[:length], row[-length:]))
+    return Counter(int(edge[0]) for edge in edges if (edge == edge[0]).all())
 
 
 def _hides_tokens(row: dict[str, Any], name: str, value: int, mask: str | None) -> bool:

@@ -84,6 +84,10 @@ async def _resolve(publisher: PolicyPublisher, book: CreditBook, who: str, *, is
     names |= {(each.person, name) for each in learners for name in (each.public_name, name_in(each.host))}
     if any(person == who for person, _ in names):
         return who
+    statuses = [each.status for each in publisher.servers]
+    owners = {each.person for one in statuses for each in one.learners if one.peer_names.id_of(each.peer) == who}
+    if len(owners - {""}) == 1:
+        return max(owners)
     wanted = clean_name(who)
     named = {person for person, name in names if name == wanted} | book.ids_named(wanted) if wanted else set()
     found = {person for person in named if (person in book.hidden.ids) != is_hidden} or named

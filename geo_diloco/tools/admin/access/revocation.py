@@ -124,7 +124,7 @@ def _resolve(publisher: PolicyPublisher, target: str) -> tuple[list[PeerId], lis
         known.update([status.peer], status.names, status.election.roster if status.election else ())
         known.update([each.peer for each in status.learners], [each.peer for each in status.standings])
     found = names.matching(target, sorted(known))
-    is_too_short = len(target) < ID_PREFIX_MIN and target not in names.labels.values()
+    is_too_short = len(target) < ID_PREFIX_MIN and not any(names.has_name(each, target) for each in found)
     if re.fullmatch(r"[0-9a-f]{64}", target):  # of a peer that nobody remembers, or of a group's member
         found = list(dict.fromkeys((*found, target)))
     elif is_too_short or not found:

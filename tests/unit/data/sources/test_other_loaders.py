@@ -19,7 +19,7 @@ from tests.support.corpora import DOCUMENTS, ROWS, arrow, contents, jsonl, parqu
 from tests.support.lab_corpora import CLOSED, END, OPEN, joined, long_window_frame, mds, megatron
 
 PAD = 7
-SPECIAL = SpecialTokens(END, frozenset({END, 1, 2, PAD}))
+SPECIAL = SpecialTokens(END, frozenset({END, 1, 2, PAD}), PAD)
 TEXT_COLUMNS = {"id": "int", "text": "str"}
 HASH = "0f" * 16
 
@@ -89,6 +89,8 @@ TOKEN_ROWS = {
     "padded on the left": padded(CLOSED, left=True),
     "padded with the end token": padded(CLOSED, END),
     "padded without a mask": padded(CLOSED, mask=False),
+    "padded by batch, without a mask": id_rows([[*each, *[9] * (8 + n // 10)] for n, each in enumerate(CLOSED)]),
+    "padded rarely, without a mask": id_rows([[*each, *[PAD] * (n % 50 == 9) * 2] for n, each in enumerate(CLOSED)]),
     "padded with the end token, without a mask": padded(CLOSED, END, mask=False),
 }
 

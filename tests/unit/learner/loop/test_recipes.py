@@ -10,7 +10,7 @@ from geo_diloco.learner.loop.builtin import accumulate_gradients, make_optimizer
 from geo_diloco.manifest import DataSpec, InnerSpec, LoraSpec, ModelSpec, RunManifest
 from geo_diloco.models import attention
 from geo_diloco.models.buffers import with_buffers
-from geo_diloco.models.builder import build_model, build_skeleton
+from geo_diloco.models.builder import build_model, shared_skeleton
 from geo_diloco.models.corpus import prepare_masks
 from geo_diloco.models.experts import unbalanced_warning
 from geo_diloco.models.kernels import fast_kernels
@@ -47,6 +47,8 @@ def test_masking_is_refused_where_it_would_do_nothing(tmp_path):
     manifest = RunManifest(model=ModelSpec(config=LLAMA), data=DataSpec(mask_documents=True))
     with pytest.raises(DataError, match="needs a token that ends each document"):
         prepare_masks(manifest, tmp_path)
+    with pytest.raises(DataError, match=r"data\.end_token = 600 is outside"):
+        prepare_masks(RunManifest(model=manifest.model, data=DataSpec(mask_documents=True, end_token=600)), tmp_path)
     recurrent = ModelSpec(config={"model_type": "mamba", "hidden_size": 16, "num_hidden_layers": 1})
     with pytest.raises(ModelError, match="attend to each other"):
         prepare_masks(RunManifest(model=recurrent, data=MASKED), tmp_path)
@@ -113,6 +115,7 @@ QWEN = LLAMA | {"model_type": "qwen3_moe", "num_experts": 4, "num_experts_per_to
     [
         (ModelSpec(config=LLAMA), None),
         (ModelSpec(config=QWEN), None),
+        (ModelSpec(config=QWEN | {"output_router_logits": False}, pretrained="a/b", from_scratch=True), None),
         (ModelSpec(config=DEEPSEEK), None),
         (ModelSpec(config=QWEN | {"output_router_logits": False}), "neither a balancing loss"),
         (ModelSpec(config=DEEPSEEK | {"model_type": "deepseek_v2"}), "neither a balancing loss"),
@@ -121,5 +124,5 @@ QWEN = LLAMA | {"model_type": "qwen3_moe", "num_experts": 4, "num_experts_per_to
     ],
 )
 def test_a_mixture_that_is_not_balanced_is_named(spec, said):
-    warning = unbalanced_warning(RunManifest(model=spec), build_skeleton(spec))
+    warning = unbalanced_warning(RunManifest(model=spec), shared_skeleton(spec))
     assert warning is None if said is None else said in warning

@@ -31,6 +31,13 @@ def test_a_name_that_could_be_anothers_keeps_the_id_once(first, second):
     assert PeerNames({B: "north (bbbbbbbb)"}, {}).in_text("north (bbbbbbbb)") == "north (bbbbbbbb)"
 
 
+def test_a_name_that_two_machines_share_is_refused_with_their_ids():
+    names = book_of((A, "ada (cpu)", False), (B, "ada (cpu)", False), (C, "bea", False)).current()
+    with pytest.raises(ConfigError, match=r"matches 2 machines.*ada \(aaaaaaaa\), ada \(bbbbbbbb\)$"):
+        names.find("ada", [A, B, C])
+    assert names.find("ada", [B, C]) == [B]
+
+
 def test_commands_paths_and_longer_ids_stay_as_they_are():
     text = f"`geo-diloco pardon RUN aaaaaaaa` in runs/aaaaaaaa at relay:1/{A[:32]}"
     assert book_of((A, "north", False)).current().in_text(text) == text
