@@ -215,9 +215,9 @@ def _guessed(context: Context, file: DataFile, kinds: Mapping[str, fields.Kind],
     except FormatError as error:
         is_named = any(getattr(context.spec, key) != getattr(DataSpec, key) for key in _NAMED_FIELDS)
         may_be_tokens = context.is_revised and isinstance(error, fields.NoTextError) and not is_named
-        if not may_be_tokens or id_column(kinds) is None:
+        if not may_be_tokens or (column := id_column(kinds)) is None:
             raise error.with_remedy_apart() from error
-        described = RowSpec(text_field=id_column(kinds), guessed=True)
+        described = RowSpec(text_field=column, guessed=True)
     stated = context.spec.rows
     if described.is_chat:
         return replace(described, system=next((each.system for each in stated if each.system), None))

@@ -24,7 +24,11 @@ _UNTRAINED = {"labels": -100, "loss_mask": 0, "completion_mask": 0, "assistant_m
 
 
 def id_column(kinds: Mapping[str, fields.Kind]) -> str | None:
+    """Raises NoTextError if `input_ids` holds something else."""
     columns = {key_of(name): name for name, kind in kinds.items() if kind == "tokens"}
+    if kinds.get("input_ids") == "other":
+        problem = "column 'input_ids' does not hold lists of whole numbers from 0 up"
+        raise fields.NoTextError(problem, remedy="save each document's ids as one list of integers")
     return next((columns[name] for name in ID_NAMES if name in columns), None)
 
 

@@ -186,6 +186,7 @@ REFUSED = {
     "a LitData chunk": {"chunk-0-0.bin": struct.pack("<3I", 1, 12, 12 + len(IDS)) + IDS},
     "lit-gpt": {"train_0.bin": b"LITPKDS" + struct.pack("<QBQ", 1, 8, len(IDS) // 2) + IDS},
     "of llm.c": {"train.bin": IDS, "gpt2_tokenizer.bin": struct.pack("<2i", 20240328, 2) + IDS},
+    "whole numbers": {"a.jsonl": jsonl(id_rows([[30.0, 31.0]] * 3))},
     "Zarr": {"input_ids/data/zarr.json": b"{}", "input_ids/data/c/0": IDS},
     "compression 'br'": mds(TEXT_COLUMNS, ROWS, "br"),
     "'tokens' is pickled": mds({"tokens": "pkl"}, [{"tokens": pickle.dumps([1])}]),
