@@ -46,7 +46,7 @@ class MegatronIndex:
         numbers = range(self._boundaries)
         first, last = (bisect_right(numbers, each, key=lambda n: self._positions(n, 1)[0]) for each in (start, stop))
         ends = np.unique(self._positions(first, last - first)) if first < last else np.empty(0, np.int64)
-        return np.extract((start < ends) & (ends <= stop), ends)
+        return ends.compress((start < ends) & (ends <= stop))
 
     def _positions(self, first: int, count: int) -> NDArray[Any]:
         sequences = self._read("<i8", self._boundaries_at, first, count)
@@ -55,7 +55,8 @@ class MegatronIndex:
         if low < 0 or high > self._sequences:
             raise FormatError(self._invalid)
         offsets = self._read("<i8", self._offsets_at, low, min(high + 1, self._sequences) - low)
-        return np.append(offsets // self.dtype.itemsize, self.num_tokens)[sequences - low]
+        starts: NDArray[Any] = np.append(offsets // self.dtype.itemsize, self.num_tokens)
+        return starts.take(sequences - low)
 
     def _read(self, dtype: str, table: int, first: int, count: int) -> NDArray[Any]:
         width = np.dtype(dtype).itemsize
