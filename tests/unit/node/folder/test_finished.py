@@ -84,7 +84,7 @@ def test_who_would_join_a_run_that_is_over_and_finds_nobody_is_told_so(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(join, "OVER_S", 0.01)
-    monkeypatch.setattr(join, "_find_run", lambda lobby, stored=b"": asyncio.sleep(0.1))
+    monkeypatch.setattr(join, "_find_run", lambda lobby, stored=b"", is_over=False: asyncio.sleep(0.1))
 
     def look(root: Path) -> None:
         lobby: Any = SimpleNamespace(invite=LOCAL, run_dir=RunDir(root), log=EventLog())
