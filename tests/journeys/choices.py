@@ -26,6 +26,7 @@ class Model(Choice):
     config: dict = field(default_factory=dict)
     epoch_factor: float = 1
     """Scales the budget, so that each model learns most of the task within a journey."""
+    pretraining_rate: float = 0.006
     has_vision: bool = False
     """Whether the text model is published inside a multimodal one, as `tests.support.families` describes it."""
 

@@ -111,7 +111,7 @@ def _pretrain(choice, folder):
         space = " " if choice.template == "plain" and chance.random() < 0.5 else ""  # as after "Assistant:"
         rows.append(encode(tokenizer, question, space + answer, is_chat=is_chat)[0])
     stream = torch.tensor([token for row in rows for token in row[row[0] == tokenizer.eos_token_id :]])
-    optimizer = torch.optim.AdamW(model.parameters(), lr=0.006)
+    optimizer = torch.optim.AdamW(model.parameters(), lr=choice.pretraining_rate)
     for _ in range(_PRETRAINING_STEPS):
         starts = torch.randint(len(stream) - 48, (4,))
         batch = torch.stack([stream[start : start + 48] for start in starts])

@@ -1,6 +1,7 @@
 """The README's result: with its defaults, `finetune` teaches a chat model its answers, and says to keep it."""
 
 import math
+from dataclasses import replace
 
 import pytest
 
@@ -9,6 +10,8 @@ from tests.journeys.choices import Journey
 from tests.journeys.group import FinetuneRun
 
 JOURNEY = Journey.named("calm-llama_wide-default-defaults-messages-finetune-syncer_folder-1")
+MODEL = replace(JOURNEY.model, name="llama_wide_gentle", pretraining_rate=0.002)
+"""At the usual rate, some seeds give a base that ignores the question, on which a plain LoRA loop stalls too."""
 
 
 @pytest.mark.slow
@@ -16,7 +19,7 @@ JOURNEY = Journey.named("calm-llama_wide-default-defaults-messages-finetune-sync
 @pytest.mark.paced
 def test_a_model_that_has_learned_its_answers_is_kept(tmp_path):
     training, unseen = task.predictable_examples()
-    base = models.model_folder(JOURNEY.model)
+    base = models.model_folder(MODEL)
     with FinetuneRun(tmp_path, JOURNEY.with_test_data(tmp_path, unseen), base) as run:
         task.write_messages(tmp_path / "rows.jsonl", training)
         run.finetune("model")

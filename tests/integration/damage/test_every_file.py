@@ -48,6 +48,7 @@ SERVER = [
     "chain-base.jsonl",
     "invite.txt",
     "names.json",
+    "people.jsonl",
     "ports.json",
     "state/chain-base.jsonl",
     "state/snapshot-*",
