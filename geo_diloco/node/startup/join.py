@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from urllib.parse import urlsplit
 
-from geo_diloco.common.observability import EventLog, Level
+from geo_diloco.common.observability import EventLog
 from geo_diloco.common.proxies import Proxy, ProxyError, proxy_for
 from geo_diloco.common.retry import Backoff, at_most, cancel_all
 from geo_diloco.config import PeerConfig, is_loopback, manifest_from_bytes
@@ -64,7 +64,6 @@ from geo_diloco.node.search import (
 )
 from geo_diloco.node.startup.assets import Downloader, check_download
 from geo_diloco.node.startup.base_model import fetch_base
-from geo_diloco.node.startup.consent import is_member
 from geo_diloco.node.startup.contacts import ContactBook, Introduction, first_introduction, local_server_urls
 from geo_diloco.node.startup.donors import check_contents, check_donated
 from geo_diloco.node.startup.download import SnapshotDownload, blobs_of, interrupted_snapshot, should_resume
@@ -168,8 +167,7 @@ class JoinContext:
         return Downloader(self.transfers, self.log, self.url, self._find_mirrors)
 
     def place_seeker(self) -> PlaceSeeker:
-        level: Level = "warning" if is_member(self.run_dir) else "info"  # a group's member shows only warnings
-        return PlaceSeeker(self.session, self.manifest, self.log, self._find_mirrors, level)
+        return PlaceSeeker(self.session, self.manifest, self.log, self._find_mirrors)
 
     async def take_place(self) -> None:
         """Wait until the run has room. Raises RunOverError if it ends first, and RefusedError for a used-up invite."""

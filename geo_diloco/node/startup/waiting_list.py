@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 
-from geo_diloco.common.observability import EventLog, Level, duration_text
+from geo_diloco.common.observability import EventLog, duration_text
 from geo_diloco.errors import RemoteProtocolError, TransferError
 from geo_diloco.manifest import RunManifest
 from geo_diloco.node.search import fetch_authority, first_answer, try_peer
@@ -28,15 +28,8 @@ class PlaceSeeker:
     """Anybody may say that there is room, which the syncer checks later. Only a proven syncer can say otherwise."""
 
     def __init__(
-        self,
-        session: Session,
-        manifest: RunManifest,
-        log: EventLog,
-        find_servers: Callable[[], Awaitable[list[str]]],
-        level: Level,
+        self, session: Session, manifest: RunManifest, log: EventLog, find_servers: Callable[[], Awaitable[list[str]]]
     ) -> None:
-        """`level` is that of the lines about the position."""
-        self._level = level
         self._session = session
         self._manifest = manifest
         self._log = log
@@ -120,7 +113,7 @@ class PlaceSeeker:
                 return
         self._noted = now, answer.position
         self._log.forget("place")
-        self._log.note("place", waiting_text(answer), level=self._level)
+        self._log.note("place", waiting_text(answer), level="warning")  # a group's member shows nothing else
 
 
 def waiting_text(answer: PlaceAnswer) -> str:
