@@ -22,11 +22,13 @@ from benchmarks.support.namespaces import Namespaces
 from geo_diloco.config import peer_config_from
 from geo_diloco.node import hand_over
 from geo_diloco.node.api.standby import Standby
+from geo_diloco.node.resources.disk import sparing_text
 from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.tools.doctor import bootstraps, probes
 from geo_diloco.tools.doctor.capacity import check_capacity
 from geo_diloco.tools.doctor.diagnose import check_network
 from geo_diloco.tools.doctor.probes import ProbeLoop, Prober
+from geo_diloco.tools.doctor.report import CheckResult
 from tests.fixtures.generate import MANIFEST
 from tests.support.forks import FORK_CHILDREN, PYTHON
 from tests.support.net.tinyproxy import PORT, require_network_tools, tinyproxy
@@ -130,11 +132,20 @@ def test_too_little_memory(stage: Stage, tmp_path: Path) -> None:
 
 
 def test_limits_and_device(stage: Stage) -> None:
-    def codes(**settings: str) -> list[str]:
-        manifest = (stage.owner.folder / "manifest.json").read_text()
-        results = check_capacity(peer_config_from({"device": "cpu"} | settings), manifest, stage.root, trains=True)
-        return [each.code for each in results if each.code]
+    manifest = json.loads((stage.owner.folder / "manifest.json").read_text())
 
+    def results(**settings: str) -> dict[str, CheckResult]:
+        config = peer_config_from({"device": "cpu"} | settings)
+        canonical = json.dumps(manifest, separators=(",", ":"))
+        return {each.check: each for each in check_capacity(config, canonical, stage.root, trains=True)}
+
+    def codes(**settings: str) -> list[str]:
+        return [each.code for each in results(**settings).values() if each.code]
+
+    # The smallest model has room for one checkpoint, and `join` would train it. One of twice its size has none.
+    disk = results(max_disk="100kB")["disk"]
+    assert disk.state == "ok" and sparing_text(1) in disk.detail
+    manifest["model"]["config"]["vocab_size"] *= 2
     assert codes(max_disk="100kB") == ["disk-low"]
     assert codes(max_disk="100kB", max_memory="100MB") == ["memory-low", "disk-low"]
     assert codes(device="cuda:99") == ["accelerator-unusable"]
