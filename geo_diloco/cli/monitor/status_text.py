@@ -341,8 +341,8 @@ def _learner_lines(status: RunStatus, *, verbose: bool = True) -> list[str]:
     if not status.learners and status.role != "syncer":
         return []  # only the syncer knows them
     lines = ["learners:" if status.learners else "no learners yet"]
-    unseen = [each for each in status.learners if not (each.connected or each.step or each.host or verbose)]
-    for learner in (each for each in status.learners if each not in unseen):
+    shown = [each for each in status.learners if each.connected or each.step or each.host or verbose]
+    for learner in shown:
         loss = "-" if learner.loss is None else f"{learner.loss:.4f}"
         loss += "" if learner.heldout is None else f", held-out {learner.heldout:.4f}"
         decimals = 2 if status.is_script_run else 0
@@ -355,8 +355,8 @@ def _learner_lines(status: RunStatus, *, verbose: bool = True) -> list[str]:
         lines.append(f"  {status.peer_names.id_of(learner.peer)}  {plain_text(learner.host)}  {state}")
         lines += [f"    {plain_text(learner.lag)}"] if learner.lag else []
         lines += [f"    {plain_text(learner.uplink)}"] if learner.uplink and (verbose or learner.lag) else []
-    if unseen:
-        lines.append(f"  {len(unseen):,} earlier learner(s) have not connected since this syncer started")
+    if unseen := len(status.learners) - len(shown):
+        lines.append(f"  {unseen:,} earlier learner(s) have not connected since this syncer started")
     return lines
 
 
