@@ -156,10 +156,10 @@ class _UploadChannel:
                 if body.written_at:  # otherwise the receiver responded before the end of the body
                     transfer.transfers.routes.to(self.url).answered(monotonic() - body.written_at)
                 return response.headers
-        except TransferError as exc:
+        except TransferError:
             if body.failure is None:
                 raise
-            raise body.failure from exc
+        raise body.failure  # it caused the error above, so raising it from that would close a cycle of causes
 
     async def _chunks(
         self, sent: Span | bytes, deadline: Deadline, chunk_size: Callable[[], int]

@@ -16,7 +16,8 @@ from pathlib import Path
 import pytest
 
 from geo_diloco.bench.harness.relay import Flow, Relay
-from geo_diloco.errors import TransferError
+from geo_diloco.errors import BlobError, TransferError
+from geo_diloco.node.resources.disk import failure_cause
 from geo_diloco.protocol.messages import BlobRef
 from geo_diloco.runtime.net.client import TransferRefused
 from geo_diloco.runtime.storage import partial
@@ -210,6 +211,23 @@ def test_a_file_truncated_at_the_sender_yields_no_corrupt_data(
         assert ends.receiver.get(BIG_REF) == BIG
 
     with_ends(tmp_path, direction, talk)
+
+
+def test_a_blob_that_is_deleted_during_its_upload_is_an_ordinary_failure(tmp_path: Path) -> None:
+    async def talk(ends: Ends) -> None:
+        read = ends.mine.read_piece
+
+        def vanishing(ref: BlobRef, i: int) -> bytes:
+            (ends.mine._root / ref.digest).unlink(missing_ok=True)
+            return read(ref, i)
+
+        ends.mine.read_piece = vanishing  # type: ignore[method-assign]
+        with pytest.raises(TransferRefused) as caught:
+            await ends.transfer(ends.it.url)
+        assert failure_cause(caught.value) == ""
+        assert isinstance(caught.value.__cause__, BlobError)
+
+    with_ends(tmp_path, "up", talk)
 
 
 @pytest.mark.parametrize("direction", ["up", "down"])
