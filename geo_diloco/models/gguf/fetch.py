@@ -15,7 +15,7 @@ import sys
 import tarfile
 import tempfile
 from collections.abc import Callable
-from importlib.util import find_spec
+from importlib.machinery import PathFinder
 from pathlib import Path
 
 from geo_diloco import system
@@ -38,7 +38,8 @@ def fetch_converter(folder: Path, say: Callable[[str], None]) -> None:
     """Put the converter into `folder`, unless it is there. Raises ConfigError."""
     if (folder / SCRIPT).exists():
         return
-    if find_spec("pip") is None:
+    # Before Python 3.12, an ordinary search for pip makes setuptools unimportable, and torch.compile needs it.
+    if PathFinder.find_spec("pip") is None:
         raise ConfigError(
             "--gguf downloads llama.cpp's converter with pip, and this environment has none",
             remedy="run `uv pip install pip` or `python -m ensurepip`",

@@ -4,6 +4,7 @@ import hashlib
 import json
 import os
 import shlex
+import subprocess
 import sys
 import tarfile
 from pathlib import Path
@@ -67,6 +68,19 @@ def test_the_download_follows_pips_settings_and_refuses_another_archive(tmp_path
 
 
 @pytest.mark.slow
+def test_setuptools_can_be_imported_after_a_download(tmp_path, monkeypatch):
+    monkeypatch.setenv("PIP_NO_INDEX", "1")
+    program = """
+import contextlib, pathlib, sys
+from geo_diloco.errors import ConfigError
+from geo_diloco.models.gguf.fetch import fetch_converter
+with contextlib.suppress(ConfigError):
+    fetch_converter(pathlib.Path(sys.argv[1]), print)
+import setuptools
+"""
+    subprocess.run([os.path.normpath(PYTHON), "-c", program, tmp_path / "converter"], check=True)
+
+
 def test_the_download_runs_nothing_of_the_archive(tmp_path, monkeypatch):
     files = {
         "pyproject.toml": '[build-system]\nrequires = []\nbuild-backend = "backend"\nbackend-path = ["."]\n',
