@@ -17,6 +17,8 @@ from geo_diloco.protocol.learner.uplink import codec_text
 from geo_diloco.runtime.storage.chain import read_log, winning_chain
 
 _COMPARED_SECTIONS = ("inner", "sync", "outer", "stop", "evaluation")
+_CHOSEN_AT_START = ("sync.split_above", "sync.buffers")
+"""The settings that `start` derives from the model, if the manifest has none."""
 
 
 def amended_manifest(folder: RunDir, note: Callable[[str], None]) -> RunManifest:
@@ -54,7 +56,8 @@ def differences(earlier: RunManifest, later: RunManifest) -> Iterator[str]:
     """Yield a line for each setting of the training that is not the same."""
     before = _settings(earlier)
     for name, value in _settings(later).items():
-        if value != before[name]:
+        is_open = value is None and name in _CHOSEN_AT_START
+        if value != before[name] and not is_open:
             yield f"{name}: {_shown(before[name])} -> {_shown(value)}"
 
 
