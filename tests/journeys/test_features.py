@@ -14,6 +14,7 @@ from benchmarks.support.bucket import Nginx
 from geo_diloco.config import load_manifest
 from geo_diloco.demo.files import toml_from_manifest
 from geo_diloco.manifest import ModelSpec
+from geo_diloco.node.folder.rundir import PEER_FILES, RunDir
 from tests.journeys.features import RunOfGroup, SingleRun
 from tests.support.corpora import write
 from tests.support.experts import DEEPSEEK
@@ -221,6 +222,14 @@ def lab_recipe(run):
     assert "adding the end token (id 0)" in run.command("owner", "preview", "run.toml")
 
 
+def unknown_files(root):
+    """A member deletes its runs' folders as a whole. Hidden files are the drafts of killed peers."""
+    folders = [each.parent for each in root.rglob("manifest.json") if "group-run-" not in str(each)]
+    known = [*PEER_FILES, *(each.name for each in RunDir(root).named_paths()), ".*", "peer-*"]
+    paths = [path for folder in folders if (folder / "lock").exists() for path in folder.iterdir()]
+    return [path for path in paths if not any(map(path.match, known))]
+
+
 @pytest.mark.parametrize("kind", [SingleRun, RunOfGroup], ids=["single", "group"])
 @pytest.mark.parametrize(
     "feature",
@@ -240,6 +249,7 @@ def lab_recipe(run):
 def test_feature(tmp_path, feature, kind):
     with kind(tmp_path) as run:
         feature(run)
+    assert unknown_files(tmp_path) == [], "`remove` would take these for the user's; add them to PEER_FILES"
 
 
 def test_doctor_tells_an_absent_owner_from_a_relay_that_is_down(tmp_path):

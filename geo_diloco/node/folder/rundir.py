@@ -59,7 +59,8 @@ PEER_FILES = (
     *("data-consent", "description.json", "dht.key", "evaluators.json", "extension.json", "heldout.json"),
     *("invite-learner.txt", "invites.json", "lock", "log.[0-9]*.jsonl", "own-files-*.json.zst", "restored"),
     *("group.txt", "names.json", "samples.json", "saved-model.json", STANDBY_FOLDER, "tape.[0-9]*.jsonl"),
-    *("disk-allowance", "places.json", "setbacks.json"),
+    *("disk-allowance", "places.json", "setbacks.json", "people.jsonl", "hidden-names", "public-location"),
+    *("relays.signed", "chain-archive.jsonl", "corpus-copy-[0-9]", "corpus-copy-[0-9][0-9]"),
 )
 """The files that a peer writes besides those in `RunDir`. Any other file belongs to the user."""
 _MEMBER_FILES = ("group-bases", "group-invite.txt", "group-member.key", "group-run-*", "group-settings.toml")

@@ -171,6 +171,7 @@ def remove_run(run: LocalRun) -> list[Path]:
         with suppress(OSError):
             if not any(path.glob("peer-*")):
                 (path / "data-consent").unlink(missing_ok=True)
+                RunDir(path).contacts.unlink(missing_ok=True)
             path.rmdir()
     export_record(run.run).unlink(missing_ok=True)
     return [folder.root for folder in folders if folder.root.exists()]

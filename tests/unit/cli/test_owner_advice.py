@@ -1,5 +1,6 @@
 """Repeated commands, run folders in git, and advice that works as it is printed."""
 
+import re
 import shutil
 import subprocess
 from dataclasses import replace
@@ -9,7 +10,7 @@ import pytest
 
 from geo_diloco import found
 from geo_diloco.cli import init, start
-from geo_diloco.config import load_manifest
+from geo_diloco.config import default_root, load_manifest
 from geo_diloco.config.manifests import template_text
 from geo_diloco.errors import DirectoryError, RunDirError
 from geo_diloco.manifest import LoraSpec
@@ -24,6 +25,7 @@ from geo_diloco.runtime.wire.status import RunStatus
 from geo_diloco.tools.admin import status
 from geo_diloco.tools.admin.runs import local_runs, remove_run
 from geo_diloco.tools.admin.stopped import is_only_server_stopped
+from tests.support.forks import REPOSITORY
 from tests.support.node.finished_folder import MANIFEST, folder
 from tests.support.small_model import FACTORY
 from tests.support.stored_runs import copy_run
@@ -60,6 +62,23 @@ def test_remove_deletes_only_our_gitignore():
     (theirs / ".gitignore").write_text("*\n")
     remove_run(*local_runs(ours, theirs))
     assert not ours.exists() and [each.name for each in theirs.iterdir()] == [".gitignore"]
+
+
+def test_remove_deletes_every_file_that_the_manual_names():
+    manual = (REPOSITORY / "docs/reference/formats.md").read_text("utf-8")
+    table = manual.partition("| Path | Contents |")[2].partition("\n\n")[0]
+    names = [name for row in table.splitlines()[2:] for name in re.findall("`(.+?)`", row.split("|")[1])]
+    assert "people.jsonl" in names
+    ours = folder(Path("ours"))
+    (run,) = local_runs(ours)
+    for name in names:
+        path = ours / name.replace("N", "1").replace("*", "chain.jsonl")
+        path.mkdir(exist_ok=True) if name.endswith("/") else path.touch()
+    shared = RunDir(default_root(run.run))
+    shared.root.mkdir(parents=True)
+    shared.contacts.touch()
+    assert remove_run(run) == []
+    assert not ours.exists() and not shared.root.exists()
 
 
 def test_a_stopped_founder_is_reported_at_once_and_its_own_command_resumes_it(capsys, monkeypatch):
