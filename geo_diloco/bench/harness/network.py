@@ -15,7 +15,7 @@ from functools import partial
 from typing import Any, Generic, Self, TypeVar
 
 from geo_diloco.bench.harness.relay import Flow, Flows, LinkQueue, Relay
-from geo_diloco.bench.harness.usage import dialer_of
+from geo_diloco.bench.harness.usage import dialer_or_parent
 from geo_diloco.node.addresses.settings import free_port
 
 _UNSHAPED_BYTES_PER_S = 1.25e9
@@ -70,7 +70,7 @@ class RelayNetwork(Generic[HostId]):
         return nullcontext()
 
     def started(self, host: HostId, pid: int) -> None:
-        """Register a process as running on the host."""
+        """Register a process as running on the host, with its children."""
         self._hosts[pid] = host
 
     def shape(self, host: HostId, up_bytes_per_s: float, down_bytes_per_s: float, round_trip_s: float) -> None:
@@ -122,5 +122,5 @@ class RelayNetwork(Generic[HostId]):
     async def _route(self, server: HostId, client: asyncio.StreamWriter) -> Flows | None:
         port, relay_port = (client.get_extra_info(end)[1] for end in ("peername", "sockname"))
         # In a thread, because every link stalls while the loop is busy.
-        pid = await asyncio.to_thread(dialer_of, port, relay_port, {each: each for each in self._hosts.copy()})
+        pid = await asyncio.to_thread(dialer_or_parent, port, relay_port, list(self._hosts.copy()))
         return None if pid is None else self._between(self._hosts[pid], server)

@@ -6,7 +6,7 @@ import os
 import socket
 import sys
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import TypeVar
@@ -76,6 +76,15 @@ def dialer_of(port: int, relay_port: int, pids: Mapping[Name, int]) -> Name | No
         return None
     wanted = f"socket:[{inode}]"
     return next((name for name, pid in pids.items() if wanted in _open_files(pid)), None)
+
+
+def dialer_or_parent(port: int, relay_port: int, pids: Collection[int]) -> int | None:
+    """Return the one of `pids` that made this connection, or else whose child did, as the learner of `join` does."""
+    if (dialer := dialer_of(port, relay_port, {each: each for each in pids})) is not None:
+        return dialer
+    parents = {each.pid: each.info["ppid"] for each in psutil.process_iter(["ppid"])}
+    child = dialer_of(port, relay_port, {each: each for each in parents if parents[each] in pids})
+    return None if child is None else int(parents[child])
 
 
 def _has_socket(pid: int, port: int, relay_port: int) -> bool:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import os
 import socket
+import subprocess
+import sys
 import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, closing, suppress
@@ -118,6 +120,21 @@ def test_each_host_has_its_own_link_and_an_unknown_process_is_rejected() -> None
         assert network.passed() == {("slow", "syncer"): (1_000, 1), ("fast", "syncer"): (3_000, 1)}
         links = [(flow.link.bytes_per_s, flow.link.delay_s) for flows in network._flows.values() for flow in flows]
         assert links == [(1e5, 0.01), (2e5, 0.01), (3e5, 0.01), (6e5, 0.01)]
+
+
+def test_a_child_uses_the_link_of_its_parent() -> None:
+    with RelayNetwork[str]() as network:
+        flags = network.flags("syncer")
+        network.started("site", os.getpid())
+        program = "import socket, sys; c = socket.create_connection(sys.argv[1].split(':')); c.send(b'ab'); c.recv(1)"
+        with (
+            socket.create_server(("127.0.0.1", int(flags[3]))) as server,
+            subprocess.Popen([sys.executable, "-c", program, flags[5]]),
+        ):
+            server.settimeout(120)
+            with server.accept()[0] as accepted:
+                assert accepted.recv(2, socket.MSG_WAITALL) == b"ab"
+        assert network.passed() == {("site", "syncer"): (2, 0)}
 
 
 def test_the_longest_stall_is_reported_once() -> None:
