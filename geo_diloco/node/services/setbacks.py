@@ -28,6 +28,8 @@ class SetbackMeter:
         """When the syncer, a quorum of learners, and each site that should be training were last in touch."""
         self._last_quorum: set[str] = set()
         """The learners that were in touch when there last were enough for a merge."""
+        self._left_at: dict[str, int] = {}
+        """The last step of each learner that has not trained since it was away. It is silent while it catches up."""
 
     def observe(
         self, learners: tuple[LearnerStatus, ...], now: MonoMs, *, has_syncer: bool, is_over: bool, quorum: int = 1
@@ -37,8 +39,9 @@ class SetbackMeter:
         present: set[str] = {each.peer for each in expected if each.doing.code not in _OUT_OF_TOUCH}
         in_touch = {_SYNCER: has_syncer}
         in_touch |= {each.peer: each.peer in present for each in expected if not each.is_volunteer}
+        self._note_absences(learners)
         if len(present) >= quorum:
-            self._last_quorum = present
+            self._last_quorum = present - self._left_at.keys()
             in_touch[_QUORUM] = True
         elif any(each.peer in self._last_quorum for each in expected if each.peer not in present):
             in_touch[_QUORUM] = False  # it was lost, and did not end because learners paused or said goodbye
@@ -48,6 +51,13 @@ class SetbackMeter:
             self._counted_until = now
         kept = {peer: self._seen_at[peer] for peer in in_touch if peer in self._seen_at}
         self._seen_at = kept | {peer: now for peer, is_seen in in_touch.items() if is_seen}
+
+    def _note_absences(self, learners: tuple[LearnerStatus, ...]) -> None:
+        earlier = self._left_at
+        self._left_at = {each.peer: each.step for each in learners if not each.connected}
+        for each in learners:
+            if each.step <= earlier.get(each.peer, -1):
+                self._left_at[each.peer] = earlier[each.peer]
 
     def info(self, status: PeerStatus) -> SetbacksInfo | None:
         missing = status.missing_work

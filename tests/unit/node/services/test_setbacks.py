@@ -78,3 +78,15 @@ def test_the_lines_name_a_sleep_and_missing_work_also_after_a_restart():
     outage, missing = setback_lines(meter.info(SimpleNamespace(missing_work=MissingWork(0.073, 1))))
     assert "outage" in outage and "3 min" in outage
     assert "7.3%" in missing and "1 learner did" in missing
+
+
+@pytest.mark.parametrize(("step", "seconds"), [(5, 0), (6, 20)])
+def test_a_volunteer_that_returns_is_not_missed_before_it_has_trained_again(step, seconds):
+    """It is silent while it catches up."""
+    meter = SetbackMeter(None)
+    for number, (returning, other) in enumerate(zip("TAATSSST", "TTTPPPPT", strict=True)):
+        first = replace(STATES[returning], is_volunteer=True, step=step if number > 2 else 5)
+        second = replace(TRAINING, peer="b", is_volunteer=True, doing=Why.PAUSED() if other == "P" else Why.TRAINING())
+        meter.observe((first, second), 5_000 * number, has_syncer=True, is_over=False)
+    info = meter.info(SimpleNamespace(missing_work=None))
+    assert (info.outage_s if info else 0) == seconds
