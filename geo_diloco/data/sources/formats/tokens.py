@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import itertools
 import math
 import re
 import struct
@@ -31,6 +32,8 @@ _SAMPLE_DOCUMENTS = 100
 _SAMPLE_TOKENS = 1 << 21
 _WINDOW_TOKENS = 1 << 20
 """A scan looks up the documents of this many tokens at a time."""
+WHOLE_DOCUMENT_TOKENS = 1 << 16
+"""In a file that gets end tokens, only a longer document than this is divided between records."""
 _SET_DTYPE = 'set data.token_dtype to "uint16" or "uint32"'
 
 _Layout = tuple[np.dtype[Any], int, int | None]
@@ -40,9 +43,12 @@ _Layout = tuple[np.dtype[Any], int, int | None]
 def scan(opener: Opener, file: DataFile, start: int) -> Scan:
     dtype = np.dtype(file.dtype)
 
-    @lru_cache(1)
+    @lru_cache(2)
     def ends_in(window: int) -> NDArray[Any]:
-        return _document_ends(opener, file, window * _WINDOW_TOKENS, (window + 1) * _WINDOW_TOKENS)
+        return _document_ends(opener, file, window * _WINDOW_TOKENS, (window + 1) * _WINDOW_TOKENS + RECORD_TOKENS)
+
+    def record_start(position: int) -> int:
+        return position if file.end_token is None else _record_start(ends_in(position // _WINDOW_TOKENS), position)
 
     def parse(at: int, data: bytes) -> CorpusRecord:
         ids = _checked_ids(data, dtype, at).astype(np.uint32)
@@ -50,32 +56,52 @@ def scan(opener: Opener, file: DataFile, start: int) -> Scan:
             ids = _with_end_tokens(ids, ends_in(at // _WINDOW_TOKENS) - at, file.end_token)
         return CorpusRecord(ids, False)
 
-    position = -(-start // RECORD_TOKENS) * RECORD_TOKENS
-    with opener.open(file, file.offset + position * dtype.itemsize) as stream:
-        while data := stream.read(RECORD_TOKENS * dtype.itemsize):
-            yield position, partial(parse, position, data)
-            position += RECORD_TOKENS
+    first = start + -start % RECORD_TOKENS
+    at = record_start(first)
+    with opener.open(file, file.offset + at * dtype.itemsize) as stream:
+        for position in itertools.count(first, RECORD_TOKENS):
+            stop = record_start(position + RECORD_TOKENS)
+            if stop <= at:
+                continue
+            if not (data := stream.read((stop - at) * dtype.itemsize)):
+                return
+            yield position, partial(parse, at, data)
+            at = stop
 
 
 def read_ids(opener: Opener, stream: IO[bytes], file: DataFile, start: int, stop: int) -> NDArray[Any]:
     """Return the ids of all records that `scan` gives in [start, stop), with one read."""
     dtype = np.dtype(file.dtype)
     first = start + -start % RECORD_TOKENS
-    count = max(0, min(stop + -stop % RECORD_TOKENS, file.extent) - first)
+    last = min(stop + -stop % RECORD_TOKENS, file.extent)
+    if file.end_token is not None:
+        ends = _document_ends(opener, file, first, last)
+        first = _record_start(ends, first)
+        last = _record_start(ends, last)
+    count = max(0, last - first)
     stream.seek(file.offset + first * dtype.itemsize)
     data = stream.read(count * dtype.itemsize)
     if len(data) < count * dtype.itemsize:
         raise EOFError("it has become shorter")
     ids = _checked_ids(data, dtype, first)
-    if file.end_token is None:
-        return ids
-    return _with_end_tokens(ids, _document_ends(opener, file, first, first + count) - first, file.end_token)
+    return ids if file.end_token is None else _with_end_tokens(ids, ends - first, file.end_token)
 
 
 def _document_ends(opener: Opener, file: DataFile, start: int, stop: int) -> NDArray[Any]:
+    """Return the ends that `_record_start` needs for the positions from `start` to `stop`."""
     with open_index(opener, file, required=True) as index:
         assert index is not None
-        return index.document_ends(start, stop)
+        return index.document_ends(max(0, start - 1), stop + WHOLE_DOCUMENT_TOKENS)
+
+
+def _record_start(ends: NDArray[Any], position: int) -> int:
+    """Move a position to the start of the next document, if that is near.
+
+    A chunk joins records from different places. Were they cut anywhere, halves of two documents would pass for one.
+    """
+    following = int(np.searchsorted(ends, position))
+    is_near = following < len(ends) and ends[following] - position <= WHOLE_DOCUMENT_TOKENS
+    return int(ends[following]) if position and is_near else position
 
 
 def _with_end_tokens(ids: NDArray[Any], ends: NDArray[Any], token: int) -> NDArray[np.uint32]:

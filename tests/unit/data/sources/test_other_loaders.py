@@ -139,6 +139,21 @@ def test_megatrons_index_ends_each_document(tmp_path, monkeypatch, documents, se
     assert joined(spans) == joined(CLOSED)
 
 
+@pytest.mark.parametrize("whole", [400, 50])
+def test_megatrons_documents_are_cut_only_if_they_are_long(tmp_path, monkeypatch, whole):
+    monkeypatch.setattr(tokens, "_WINDOW_TOKENS", 1024)
+    monkeypatch.setattr(tokens, "WHOLE_DOCUMENT_TOKENS", whole)
+    corpus = find(write(tmp_path, megatron(OPEN)))
+    (file,) = corpus.train
+    ranges = [(at, at + 300) for at in range(0, file.extent, 300)]
+    with closing(Reader(Location(corpus.root))) as reader:
+        spans = [reader.read_ids(file, *each).tolist() for each in ranges]
+        assert [joined(record.content.tolist() for record in reader.read(file, *each)) for each in ranges] == spans
+    assert joined(spans) == joined(CLOSED)
+    assert max(map(len, spans)) < 2 * tokens.RECORD_TOKENS + whole + 20
+    assert all(span[-1] == END for span in spans if span) == (whole == 400)
+
+
 def test_a_copy_without_megatrons_index_is_refused(tmp_path):
     corpus = find(write(tmp_path, megatron(OPEN)))
     (tmp_path / "web_text_document.idx").unlink()
