@@ -43,6 +43,11 @@ WIDE_SHARES = 128
 
 Sequences are shuffled only within a chunk, and a model learns much less from steps that repeat a few documents.
 """
+SHARES_PER_CHUNK_MAX = 16
+"""Where such a share is smaller than the largest chunk, up to this many are slices of one shuffled chunk.
+
+A learner fetches the whole chunk for a slice, so this also limits how much more it downloads than it trains on.
+"""
 BLOCKS_PER_CHUNK = 8
 """The number of separate blocks of the corpus that one chunk mixes, if seeking is cheap."""
 PACKED_SEQUENCES_MIN = 64
@@ -308,9 +313,13 @@ class IndexBuilder:
         elif unit > sequence_bytes(spec):
             self._chunk_bytes = max(self._chunk_bytes, min(16 * unit, self.corpus_bytes // self._num_shares))
         wide_shares = max(spec.num_shares, WIDE_SHARES, self.corpus_bytes // CHUNK_BYTES)
+        self._shares_per_chunk = 1
         if has_wide_chunks and not files.is_chat and wide_shares < self._num_shares:
             self._num_shares = wide_shares
             self._chunk_bytes = max(self._chunk_bytes, min(CHUNK_BYTES, self.corpus_bytes // wide_shares))
+            fitting = range(1, min(SHARES_PER_CHUNK_MAX, CHUNK_BYTES // self._chunk_bytes) + 1)
+            self._shares_per_chunk = max((count for count in fitting if wide_shares % count == 0), default=1)
+            self._chunk_bytes *= self._shares_per_chunk
         self._block_bytes = CHUNK_BYTES if is_remote(files.root) else local_block
         self.reader = ChunkReader(files, Location(files.root), block_bytes=self._block_bytes, seed=spec.seed)
         self.heldout_data = b""
@@ -356,7 +365,7 @@ class IndexBuilder:
 
     def _completed(self, index: CorpusIndex, chunks: list[Chunk]) -> CorpusIndex:
         count = len(chunks) or index.num_chunks
-        shares = index.num_shares if self._files.is_chat else min(index.num_shares, count)
+        shares = index.num_shares if self._files.is_chat else min(index.num_shares, count * self._shares_per_chunk)
         return index.model_copy(update={"chunks": chunks, "num_chunks": count, "num_shares": shares})
 
     def _hold_out_by_hash(self, sequences: int) -> _HeldOutRange:

@@ -61,7 +61,7 @@ class DataSource(Protocol):
 class ChunkSource:
     """A `DataSource` over an indexed corpus. Not thread-safe.
 
-    A share is a range of parts. A part is a chunk or, where chunks are large so that they pack well, a slice of one.
+    A share is a range of parts. A part is a chunk or, where chunks are large to pack or mix well, a slice of one.
     """
 
     def __init__(

@@ -1,9 +1,19 @@
 """A run from scratch shuffles its sequences within chunks that hold many documents."""
 
-from geo_diloco.data.index import WIDE_SHARES
-from geo_diloco.manifest import AdaptiveSpec
+import subprocess
+import sys
+from collections import Counter
+from contextlib import closing
+
+import pytest
+
+from geo_diloco.data.index import CHUNK_BYTES, SHARES_PER_CHUNK_MAX, WIDE_SHARES, FileList, IndexBuilder
+from geo_diloco.data.sources import DataFile
+from geo_diloco.manifest import AdaptiveSpec, DataSpec
 from geo_diloco.node.corpus_index import read_index
-from tests.support.indexed_run import Run, write
+from geo_diloco.node.startup.corpus import chunk_ref
+from tests.support.indexed_run import Run, rows_in, write
+from tests.support.releases import RELEASE_014, RELEASE_050, released_code
 
 ROWS = [f"<{n:05}>" + 56 * "." for n in range(5000)]
 
@@ -14,7 +24,69 @@ def test_a_planned_run_has_fewer_and_larger_chunks_of_the_same_text(tmp_path):
     planned = Run(tmp_path / "planned", corpus, adaptive=AdaptiveSpec(mu=0.0), serve=True)
     narrow, wide = (read_index(run.manifest, run.folder.assets) for run in (plain, planned))
     assert narrow.num_chunks > 2 * WIDE_SHARES
-    assert wide.num_chunks == wide.num_shares == planned.manifest.data.leased_shares == WIDE_SHARES
+    assert wide.num_shares == planned.manifest.data.leased_shares == WIDE_SHARES
+    assert wide.num_chunks == WIDE_SHARES // SHARES_PER_CHUNK_MAX
     assert (wide.train, wide.heldout, wide.block_bytes) == (narrow.train, narrow.heldout, narrow.block_bytes)
     rows = planned.epoch()
     assert len(rows) == len(set(rows)) > 0.5 * len(ROWS)
+
+
+@pytest.mark.parametrize("name", ["corpus.jsonl", "corpus.jsonl.gz"])
+@pytest.mark.parametrize("serve", [True, False])
+def test_a_share_seldom_has_two_sequences_of_one_document(tmp_path, name, serve):
+    documents = [(4 * f"<{n:05}>.........")[:-1] for n in range(5000)]  # four sequences, with the newline
+    corpus = write(tmp_path / "data" / name, documents)
+    run = Run(tmp_path, corpus, adaptive=AdaptiveSpec(mu=0.0), serve=serve)
+    with closing(run.data(data_dir=None if serve else corpus.parent).open()) as source:
+        shares = [rows_in(row for row, _ in source.sequences(share, 0, 0)) for share in range(WIDE_SHARES)]
+    assert all(len(set(each)) > 0.7 * len(each) for each in shares)
+    read = Counter(row for each in shares for row in each)
+    assert set(read.values()) == {4}
+    assert len(read) > 0.9 * len(documents)
+
+
+@pytest.mark.parametrize(
+    ("mebibytes", "num_shares", "chunks"), [(8, 8, 8), (20, 8, 32), (50, 8, 64), (100, 8, 128), (20, 130, 26)]
+)
+def test_shares_divide_chunks_evenly_and_no_chunk_outgrows_the_limit(tmp_path, mebibytes, num_shares, chunks):
+    size = mebibytes << 20
+    files = FileList(root=str(tmp_path), train=[DataFile(name="a", size=size, extent=size, weight=size)], heldout=[])
+    spec = DataSpec(sequence_length=256, num_shares=num_shares)
+    index = IndexBuilder(files, spec, has_wide_chunks=True).build(0, scan=False)
+    assert index.num_chunks == chunks
+    assert index.num_shares == max(num_shares, WIDE_SHARES)
+    assert index.chunk(0).stop <= CHUNK_BYTES
+
+
+READ_AS_RELEASED = """
+import sys
+from pathlib import Path
+from geo_diloco.manifest import DataSpec
+from geo_diloco.training.data.chunks import decompress
+from geo_diloco.training.data.index import CorpusIndex
+from geo_diloco.training.data.streaming import ChunkSource
+from geo_diloco.training.data.tokenizer import Encoder
+
+folder = Path(sys.argv[1])
+index = CorpusIndex.from_bytes((folder / "index").read_bytes())
+spec = DataSpec(sequence_length=16, leased_shares=index.num_shares)
+source = ChunkSource(spec, index, lambda number: decompress((folder / str(number)).read_bytes()), Encoder())
+for share in range(index.num_shares):
+    for row, _ in source.sequences(share, 1, 0):
+        sys.stdout.buffer.write(bytes(row.tolist()))
+"""
+
+
+@pytest.mark.parametrize("release", [RELEASE_050, RELEASE_014])
+def test_a_released_learner_reads_the_same_slices(tmp_path, release):
+    run = Run(tmp_path, write(tmp_path / "corpus.jsonl", ROWS), adaptive=AdaptiveSpec(mu=0.0), serve=True)
+    index = read_index(run.manifest, run.folder.assets)
+    (tmp_path / "index").write_bytes(index.to_bytes())
+    for number, chunk in enumerate(index.chunks):
+        (tmp_path / str(number)).write_bytes(run.fetch(chunk_ref(chunk)))
+    command = [sys.executable, "-c", READ_AS_RELEASED, str(tmp_path)]
+    read = subprocess.run(command, cwd=released_code(release), capture_output=True, check=True).stdout
+    with closing(run.data().open()) as source:
+        rows = [row for share in range(WIDE_SHARES) for row, _ in source.sequences(share, 1, 0)]
+    assert len(rows) > len(ROWS)
+    assert read == b"".join(bytes(row.tolist()) for row in rows)
