@@ -44,9 +44,10 @@ WIDE_SHARES = 128
 Sequences are shuffled only within a chunk, and a model learns much less from steps that repeat a few documents.
 """
 SHARES_PER_CHUNK_MAX = 16
-"""Where such a share is smaller than the largest chunk, up to this many are slices of one shuffled chunk.
+SLICED_CHUNK_BYTES = 768 << 10
+"""Small shares of such a run are slices of one shuffled chunk, within these two limits.
 
-A learner fetches the whole chunk for a slice, so this also limits how much more it downloads than it trains on.
+A learner fetches the whole chunk for a slice. Larger ones gain little, and delay a newcomer on a thin link.
 """
 BLOCKS_PER_CHUNK = 8
 """The number of separate blocks of the corpus that one chunk mixes, if seeking is cheap."""
@@ -317,7 +318,7 @@ class IndexBuilder:
         if has_wide_chunks and not files.is_chat and wide_shares < self._num_shares:
             self._num_shares = wide_shares
             self._chunk_bytes = max(self._chunk_bytes, min(CHUNK_BYTES, self.corpus_bytes // wide_shares))
-            fitting = range(1, min(SHARES_PER_CHUNK_MAX, CHUNK_BYTES // self._chunk_bytes) + 1)
+            fitting = range(1, min(SHARES_PER_CHUNK_MAX, SLICED_CHUNK_BYTES // self._chunk_bytes) + 1)
             self._shares_per_chunk = max((count for count in fitting if wide_shares % count == 0), default=1)
             self._chunk_bytes *= self._shares_per_chunk
         self._block_bytes = CHUNK_BYTES if is_remote(files.root) else local_block

@@ -46,7 +46,7 @@ def test_a_share_seldom_has_two_sequences_of_one_document(tmp_path, name, serve)
 
 
 @pytest.mark.parametrize(
-    ("mebibytes", "num_shares", "chunks"), [(8, 8, 8), (20, 8, 32), (50, 8, 64), (100, 8, 128), (20, 130, 26)]
+    ("mebibytes", "num_shares", "chunks"), [(4, 8, 8), (8, 8, 16), (48, 8, 64), (50, 8, 128), (16, 130, 26)]
 )
 def test_shares_divide_chunks_evenly_and_no_chunk_outgrows_the_limit(tmp_path, mebibytes, num_shares, chunks):
     size = mebibytes << 20
