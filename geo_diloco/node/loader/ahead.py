@@ -71,6 +71,10 @@ class Position(NamedTuple):
     cursor: int
 
 
+class NoLongerWanted(Exception):
+    """Ends a wait for a chunk whose share the reader has given up."""
+
+
 @dataclass(eq=False)
 class _Job:
     source: ChunkSource
@@ -94,6 +98,8 @@ class ReadAhead:
         `say` is told about a long wait.
         """
         self._say = say
+        self.is_wanted: Callable[[], bool] = lambda: True
+        """Whether to keep waiting for the share that is being read. It is asked after each `expect`, under a lock."""
         self._last_wait_s: float | None = None
         self._source = source
         self._limit_bytes = limit_bytes
@@ -166,11 +172,14 @@ class ReadAhead:
                 return job.result
             if isinstance(job.result, Exception):
                 raise job.result
-            raise self._failure
+            raise self._failure if self._is_closed else NoLongerWanted
 
     def _wait_until_done(self, job: _Job) -> None:
+        def is_over() -> bool:
+            return job.stage == "done" or self._is_closed or not self.is_wanted()
+
         began = time.monotonic()
-        while not self._changed.wait_for(lambda: job.stage == "done" or self._is_closed, EXPLAIN_S):
+        while not self._changed.wait_for(is_over, EXPLAIN_S):
             work = "tokenised" if job.stage in ("fetched", "encoding") else "read"
             waited = duration_text(time.monotonic() - began)
             last = "" if self._last_wait_s is None else f"; the last wait took {duration_text(self._last_wait_s)}"

@@ -21,7 +21,7 @@ from geo_diloco.common.observability import EventLog
 from geo_diloco.data.streaming import LEFT_OUT
 from geo_diloco.errors import DataError
 from geo_diloco.manifest import DataSpec
-from geo_diloco.node.loader.ahead import Position, ReadAhead
+from geo_diloco.node.loader.ahead import NoLongerWanted, Position, ReadAhead
 from geo_diloco.protocol.amendments import Amended, DataChanges, data_changes, newest_number
 from geo_diloco.protocol.effects import ReadShares
 from geo_diloco.protocol.events import SharesRead
@@ -36,7 +36,10 @@ PREFETCH_BYTES = 64 << 20
 _ITEM_BYTES = 256
 """The objects around one queued sequence."""
 GRANT_WAIT_S = 10.0
-"""How long a learner without shares waits before it reads data without a lease. One that lost its link does not."""
+"""How long a learner without shares waits before it reads data without a lease. One that lost its link does not.
+
+That one waits as long for a leased share, whose chunk may have been on its way when the link failed.
+"""
 POLL_S = 0.1
 CLOSE_S = 1.0
 _UNLEASED = -1
@@ -140,7 +143,11 @@ class LeasedBatches:
             if self._is_closed:
                 raise DataError("this peer has left the run; join it again for more data")
             is_finished = self._driver.core.ledger.finished is not None
-            expects_no_grant = is_finished or self._has_lost_link or time.monotonic() > deadline
+            is_late = time.monotonic() > deadline
+            expects_no_grant = is_finished or self._has_lost_link or is_late
+            is_cut_off = self._has_lost_link and is_late and _UNLEASED not in self._queued
+            if is_cut_off:
+                self._set_leases_aside()
             if self._next_share() is None and expects_no_grant:
                 if not is_finished:
                     text = "no leased data is left; training on random shares, which may repeat, until more is leased"
@@ -150,6 +157,11 @@ class LeasedBatches:
                 self._changed.notify_all()
             if not self._changed.wait(POLL_S):
                 check()
+
+    def _set_leases_aside(self) -> None:
+        """Turn to the spare shares, which were buffered earlier. The leases return with the link."""
+        self._queued = {}
+        self._announce_shares(Position(self._next_spare(), self._spare_epoch(), 0))
 
     # ---- the node's loop
 
@@ -192,6 +204,9 @@ class LeasedBatches:
         first_share = max((each.first_share for each in self._data_changes.reweightings), default=0)
         return max(self._epoch, -(-first_share // self._spec.leased_shares))
 
+    def _next_spare(self) -> int:
+        return (self._spare + 1) % self._spec.leased_shares
+
     def _spare_shares(self) -> list[int]:
         """Return the next shares to read without a lease, except those that this learner fetches anyway, or has."""
         num_shares = self._spec.leased_shares
@@ -220,7 +235,7 @@ class LeasedBatches:
             self._follow_amendments()
             if start.number == _UNLEASED:
                 epoch = self._spare_epoch()
-                share = self._spare = (self._spare + 1) % num_shares
+                share = self._spare = self._next_spare()
                 self._announce_shares(Position(share, epoch, start.cursor))
             else:
                 epoch, share = divmod(start.number, num_shares)
@@ -229,7 +244,11 @@ class LeasedBatches:
                     self._read_in_epoch = set()
                 self._read_in_epoch.add(share)
                 self._announce_shares()
-            if self._read_share(start, share, epoch):
+            try:
+                has_sequence = self._read_share(start, share, epoch)
+            except NoLongerWanted:
+                continue
+            if has_sequence:
                 empty.clear()
             elif start.cursor == 0:
                 empty.add(share)
@@ -257,6 +276,8 @@ class LeasedBatches:
     def _read_share(self, start: ShareCursor, share: int, epoch: int) -> bool:
         """Queue a share until it ends, it is taken away or the run is amended. Returns whether it had a sequence."""
         number, previous = start
+        if self._ahead is not None:
+            self._ahead.is_wanted = lambda: number in self._queued
         may_leave_out = self._data_changes != DataChanges()
         with closing(self._source.sequences(share, epoch, previous)) as sequences:
             for tokens, cursor in sequences:

@@ -17,7 +17,7 @@ from geo_diloco.manifest import DataSpec, Seq
 from geo_diloco.node.api.thread import NodeThread
 from geo_diloco.node.loader import batches
 from geo_diloco.node.loader.ahead import ReadAhead
-from geo_diloco.protocol.effects import PersistAccounts
+from geo_diloco.protocol.effects import PersistAccounts, ReadShares
 from geo_diloco.protocol.events import Disconnected, Event, Received, Saved
 from geo_diloco.protocol.messages import ShareCursor, ShareGrant
 from geo_diloco.protocol.shares.table import END
@@ -192,6 +192,48 @@ def test_the_shares_that_follow_the_leases_in_an_outage_are_read_ahead_too() -> 
     finally:
         loader.batches.close()
         loader.thread.stop()
+
+
+@pytest.fixture
+def stalled(monkeypatch):
+    """A loader that waits for the second chunk of its lease, and the event that lets that chunk arrive."""
+    monkeypatch.setattr(batches, "GRANT_WAIT_S", 1e9)
+    arrives = threading.Event()
+    loader = Loader(source=ReadAhead(chunks(lambda number: number == 1 and arrives.wait(), count=80)))
+    loader.batches._spare = 1
+    loader.grant({0: 0})
+    assert [chunk_of(loader.take()) for _ in range(2)] == [0, 0]
+    wait_until(lambda: loader.source._awaited is not None and loader.source._awaited[1] == 1, "the reader to wait")
+    yield loader, arrives
+    arrives.set()
+    loader.batches.close()
+    loader.thread.stop()
+
+
+def chunk_of(batch):
+    return int(bytes(batch[0][1:5]))
+
+
+def test_a_lease_whose_chunk_an_outage_cut_off_is_read_after_the_outage(stalled, monkeypatch):
+    loader, arrives = stalled
+    loader.feed(Disconnected(FOUNDER, "cut"))
+    with pytest.raises(SystemExit):
+        loader.batches.next_batch(sys.exit)
+    monkeypatch.setattr(batches, "GRANT_WAIT_S", 0)
+    assert [chunk_of(loader.take()) for _ in range(4)] == [40, 40, 41, 41]
+    monkeypatch.setattr(batches, "GRANT_WAIT_S", 1e9)
+    arrives.set()
+    loader.batches._set_shares(ReadShares((ShareCursor(0, 0),), connected=True))
+    assert [chunk_of(loader.take()) for _ in range(4)] == [1, 1, 2, 2]
+
+
+def test_a_connected_learner_waits_for_its_chunk_until_the_share_is_revoked(stalled, monkeypatch):
+    loader, _ = stalled
+    monkeypatch.setattr(batches, "GRANT_WAIT_S", 0)
+    with pytest.raises(SystemExit):
+        loader.batches.next_batch(sys.exit)
+    loader.grant({3: 0})
+    assert chunk_of(loader.take()) == 60
 
 
 def test_shares_that_overtake_their_amendment_wait_for_it(loader: Loader) -> None:
