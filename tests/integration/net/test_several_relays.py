@@ -1,5 +1,6 @@
 """Runs outlive each of their relays, and all of them for a while. Every connection between two peers is relayed."""
 
+import itertools
 import json
 import os
 import random
@@ -107,9 +108,12 @@ class RelayedRun(Peers):
         self.wait(has_servers, f"{count} servers with a seat")
 
     def check_chains_agree(self, *names):
-        chains = [[digest for digest, _ in self.chain_of(name)] for name in names]
-        longest = max(chains, key=len)
-        assert all(chain and set(chain) <= set(longest) for chain in chains)
+        """Compare by position. A peer that began from a snapshot lacks the first entries, and may yet be ahead."""
+        chains = [{entry.header.seq: digest for digest, entry in self.chain_of(name)} for name in names]
+        for first, second in itertools.combinations(chains, 2):
+            shared = first.keys() & second.keys()
+            assert shared
+            assert [seq for seq in shared if first[seq] != second[seq]] == []
 
     def finish(self):
         commits = folder_status(self.root / "owner")["commits"]
