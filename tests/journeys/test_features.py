@@ -13,13 +13,14 @@ from safetensors.torch import load_file
 from benchmarks.support.bucket import Nginx
 from geo_diloco.config import load_manifest
 from geo_diloco.demo.files import toml_from_manifest
-from geo_diloco.manifest import ModelSpec
-from geo_diloco.node.folder.rundir import PEER_FILES, RunDir
+from geo_diloco.manifest import AdaptiveSpec, ModelSpec
+from geo_diloco.node.corpus_index import read_index
+from geo_diloco.node.folder.rundir import PEER_FILES, RunDir, read_manifest
 from tests.journeys.features import RunOfGroup, SingleRun
 from tests.support.corpora import write
 from tests.support.experts import DEEPSEEK
 from tests.support.forks import PYTHON, REPOSITORY
-from tests.support.lab_corpora import END, OPEN, mds
+from tests.support.lab_corpora import END, OPEN, mds, megatron
 from tests.support.ports import free_port
 from tests.support.waiting import LIMIT_S, is_alive
 
@@ -222,6 +223,29 @@ def lab_recipe(run):
     assert "adding the end token (id 0)" in run.command("owner", "preview", "run.toml")
 
 
+def lab_corpus(run):
+    """A planned run trains on a small Megatron corpus, whose shares are slices of chunks, through a takeover."""
+    write(run.root / "tokens", megatron(OPEN * 20, "web"))
+    manifest = load_manifest(run.root / "run.toml")
+    manifest = replace(
+        manifest,
+        data=replace(manifest.data, source=str(run.root / "tokens/web"), serve=True, end_token=END),
+        adaptive=AdaptiveSpec(mu=0.0),
+    )
+    (run.root / "run.toml").write_text(toml_from_manifest(manifest))
+    run.serve()
+    run.join_with_standby()
+    run.wait_merges()
+    standby = RunDir(run.folder(of_standby=True))
+    run.stop("owner", signal.SIGKILL)
+    run.serve("--detach")
+    assert run.ended("owner") == 0
+    run.wait_merges(standby.root)
+    index = read_index(read_manifest(standby), standby.assets)
+    assert index.num_chunks < index.num_shares
+    assert "adding the end token (id 0)" in run.command("owner", "preview", "run.toml")
+
+
 def unknown_files(root):
     """A member deletes its runs' folders as a whole. Hidden files are the drafts of killed peers."""
     folders = [each.parent for each in root.rglob("manifest.json") if "group-run-" not in str(each)]
@@ -244,6 +268,7 @@ def unknown_files(root):
         publish,
         waiting_list,
         lab_recipe,
+        lab_corpus,
     ],
 )
 def test_feature(tmp_path, feature, kind):
