@@ -76,14 +76,17 @@ def samples_of(run):
     return json.loads(command("status", run, "--json"))["samples"]
 
 
-def greedy(folder, questions, count):
+def greedy(folder, questions, count, *, skip_special_tokens=False):
+    """Return the answers without the token that ends them. A report shows other special tokens, and `chat` does not."""
     tokenizer = transformers.AutoTokenizer.from_pretrained(folder)
     model = transformers.AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32)
     answers = []
     for question in questions:
         inputs = tokenizer.apply_chat_template(turns(question), add_generation_prompt=True, return_tensors="pt")
         output = model.generate(**inputs, max_new_tokens=count, do_sample=False)
-        answers.append(tokenizer.decode(output[0, inputs["input_ids"].shape[1] :], skip_special_tokens=True))
+        tokens = output[0, inputs["input_ids"].shape[1] :]
+        has_ended = torch.isin(tokens[-1], torch.tensor(model.generation_config.eos_token_id))
+        answers.append(tokenizer.decode(tokens[:-1] if has_ended else tokens, skip_special_tokens=skip_special_tokens))
     return answers
 
 
@@ -115,8 +118,8 @@ def test_chat_answers_as_transformers_does(run, tmp_path, source):
     register_folder(run)
     command("export", run, "--to", tmp_path / "model", "--merge")
     command("export", run, "--to", tmp_path / "adapter")
-    tuned = greedy(tmp_path / "model", QUESTIONS, 8)
-    base = greedy(base_folder(), QUESTIONS, 8)
+    tuned = greedy(tmp_path / "model", QUESTIONS, 8, skip_special_tokens=True)
+    base = greedy(base_folder(), QUESTIONS, 8, skip_special_tokens=True)
     assert tuned != base
 
     def chat(*flags):
