@@ -75,7 +75,7 @@ def losses(journey):
 
     words = "journey-reference", journey.model.name, float(journey.epochs), *kind
     files = __file__, models.__file__, task.__file__, *sorted(start.iterdir())
-    settings = journey.model, journey.model.must_learn_tokens, training.has_defaults
+    settings = journey.model, journey.model.must_learn_tokens
     folder = cached("-".join(map(str, words)), build, files=files, settings=settings)
     return json.loads((folder / "losses.json").read_text())
 
@@ -113,7 +113,8 @@ def _train(journey, start):
     steps = round(journey.epochs * len(examples) / ROWS_PER_STEP)
 
     def rate(step):
-        decay = 1 - step / steps if journey.training.has_defaults else 0.75 + 0.25 * math.cos(math.pi * step / steps)
+        """Follow the schedule that `init` writes: an adapter's rate falls to zero, and a short run's to a half."""
+        decay = 1 - step / steps if journey.training.has_adapter else 0.75 + 0.25 * math.cos(math.pi * step / steps)
         return min(1, (step + 1) / WARMUP_STEPS) * decay
 
     schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, rate)
