@@ -10,9 +10,7 @@ for a rank that compiles. So the ranks count their progress together, in the sto
 
 from __future__ import annotations
 
-import sys
 import threading
-import traceback
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -28,6 +26,7 @@ from geo_diloco.devices.accelerators import device_module, has_streams
 from geo_diloco.errors import RankError
 from geo_diloco.learner.distributed.calls import RankCalls
 from geo_diloco.learner.distributed.group import Pulses
+from geo_diloco.learner.distributed.stacks import thread_stacks
 from geo_diloco.learner.distributed.watchdog import exit_rank
 from geo_diloco.models.interrupts import checks_between_layers
 
@@ -126,8 +125,8 @@ class _StallWatch:
         return is_still and (is_leader_in_step or self._is_device_busy())
 
     def _describe(self, stall_s: float) -> str:
-        frame = sys._current_frames()[self._training_thread]
-        place = f"{frame.f_code.co_name} ({frame.f_code.co_filename}:{frame.f_lineno})"
+        call = thread_stacks()[self._training_thread][0]
+        place = f"{call.function} ({call.file}:{call.line})"
         return (
             f"a step has hung for {stall_s:.0f} s, and rank {self._calls.group.rank} waits in {place}. If this "
             "recurs, check the GPUs and the network between the nodes"
@@ -136,8 +135,7 @@ class _StallWatch:
 
 def _is_compiling() -> bool:
     """Look at all threads, since a GPU's backward pass compiles on one of its own."""
-    frames = (frame for top in sys._current_frames().values() for frame, _ in traceback.walk_stack(top))
-    return any(str(frame.f_globals.get("__name__")).startswith(_COMPILER_MODULES) for frame in frames)
+    return any(call.module.startswith(_COMPILER_MODULES) for calls in thread_stacks().values() for call in calls)
 
 
 def _busy_check(device: torch.device) -> Callable[[], bool]:

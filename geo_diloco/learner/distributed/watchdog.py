@@ -11,9 +11,7 @@ from __future__ import annotations
 
 import os
 import socket
-import sys
 import threading
-import traceback
 from contextlib import suppress
 from typing import NoReturn
 
@@ -23,6 +21,7 @@ import torch.distributed as dist
 from geo_diloco.errors import RankError
 from geo_diloco.learner.distributed.failures import RESTART_ADVICE
 from geo_diloco.learner.distributed.group import Pulses, RankGroup
+from geo_diloco.learner.distributed.stacks import thread_stacks
 
 POLL_S = 1.0
 GRACE_S = 10.0
@@ -72,8 +71,7 @@ class RankWatchdog:
 
     def _is_in_collective(self) -> bool:
         """Return whether this rank is in a collective. If not, it may outlive the others, for example to export."""
-        top = sys._current_frames().get(self._training_thread)
-        names = [frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_stack(top)] if top else []
+        names = [call.module for call in thread_stacks().get(self._training_thread, [])]
         return any(name.startswith(_COLLECTIVE_MODULES) and ".elastic" not in name for name in names)
 
 
