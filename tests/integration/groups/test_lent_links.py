@@ -43,6 +43,8 @@ def test_a_plain_learner_and_a_trusted_member_follow_links_only_on_request(tmp_p
         run.run("trust", "group", "trust", "lab", "ada")
         receipts = "member/group-run-*/standby/corpus-copy-0"
         run.wait(lambda: list(tmp_path.glob(receipts)), "the standby to recognise the copy")
-        (allowance,) = tmp_path.glob("member/group-run-*/standby/disk-allowance")
-        assert 0 < json.loads(allowance.read_text()) <= 50e9
+        (receipt,) = tmp_path.glob(receipts)
+        allowance = receipt.with_name("disk-allowance")
+        allowed = run.wait(lambda: allowance.exists() and allowance.read_text(), "the standby to store its allowance")
+        assert 0 < json.loads(allowed) <= 50e9
         assert "leads out" not in run.log("member")
