@@ -41,7 +41,7 @@ ALPHABETS = {
 }
 
 
-def write_run(root, *weights):
+def write_run(root, *weights, seed=0):
     """Random text, in which no sequence occurs twice, and whose letters show its file."""
     chance = random.Random(0)
     for name, alphabet in ALPHABETS.items():
@@ -51,7 +51,7 @@ def write_run(root, *weights):
     tables = (
         f"[[data.mix]]\nsource = {json.dumps(str(root / name))}\nserve = true\nweight = {w}\n" for name, w in sources
     )
-    (root / "run.toml").write_text(MANIFEST + "".join(tables))
+    (root / "run.toml").write_text(f"{MANIFEST}seed = {seed}\n" + "".join(tables))
 
 
 def steps_in(output):
@@ -171,7 +171,7 @@ def test_a_cooldown_survives_a_failover_and_an_extension_goes_on_from_before_it(
 
 @pytest.mark.paced
 def test_after_a_spike_the_files_are_named_and_one_is_left_out(tmp_path):
-    write_run(tmp_path, 1, 0, 0)
+    write_run(tmp_path, 1, 0, 0, seed=99)  # each of its first 20 shares has both files, wherever the spike falls
     founder = tmp_path / "founder"
     with Peers(tmp_path) as peers:
         peers.start("learner", peers.found(), tmp_path / "learner", module=LEARNER)
