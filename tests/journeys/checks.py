@@ -23,6 +23,8 @@ from tests.journeys.run import SEQUENCE_LENGTH
 
 IMPROVEMENT_MIN = 0.7
 """The part of the plain loop's improvement that a run must reach."""
+TIED_LOGITS = 0.1
+"""llama.cpp rounds the inputs of MXFP4 experts to 8 bits, which can swap two tokens whose logits are this close."""
 
 
 class Export:
@@ -115,15 +117,28 @@ def multimodal_class_agrees(journey, adapter, merged):
             torch.testing.assert_close(model(input_ids=tokens).logits, expected, atol=0.001, rtol=0.001)
 
 
+def _greedy_continuations(model, tokens, count):
+    """Yield each way to add `count` tokens by greedy decoding. There is only one, unless the best tokens tie."""
+    if count == 0:
+        yield []
+        return
+    with torch.no_grad():
+        logits = model(input_ids=torch.tensor([tokens])).logits[0, -1]
+    is_best = logits >= logits.max() - TIED_LOGITS
+    for token in is_best.nonzero().flatten().tolist():
+        for rest in _greedy_continuations(model, [*tokens, token], count - 1):
+            yield [token, *rest]
+
+
 def llama_cpp_agrees(export):
     """The first word of an answer is chance, and determines the others."""
     question, answer = task.examples()[1][0]
     chat = task.messages(question, answer)[:1]
     prompt = export.tokenizer.apply_chat_template(chat, add_generation_prompt=True, tokenize=False)
     prompt += " ".join(answer.split()[:2])
-    tokens = torch.tensor([export.tokenizer.encode(prompt)])
-    expected = export.model.generate(input_ids=tokens, max_new_tokens=4, do_sample=False)[0, tokens.shape[1] :]
-    assert gguf.answer(export.folder, prompt, 4).strip() == export.tokenizer.decode(expected).strip()
+    continuations = _greedy_continuations(export.model, export.tokenizer.encode(prompt), 4)
+    expected = [export.tokenizer.decode(each).strip() for each in continuations]
+    assert gguf.answer(export.folder, prompt, 4).strip() in expected
 
 
 def bases_were_streamed(run):
