@@ -65,7 +65,7 @@ def converter_for(weight_type: str | None) -> GgufConverter | None:
 
 def add_gguf(converter: GgufConverter, folder: Path, retry: str) -> None:
     """Convert a finished export, and print the command that runs it. `retry` says how to try again."""
-    from geo_diloco.models.gguf.launch import prepare_launch, why_ollama_lacks_tools
+    from geo_diloco.models.gguf.launch import prepare_launch, routes_differently, why_ollama_lacks_tools
 
     remedy = f"the model in {folder} is complete without {GGUF_FILE}; to try again, {retry}"
     try:
@@ -80,6 +80,12 @@ def add_gguf(converter: GgufConverter, folder: Path, retry: str) -> None:
     if why := why_ollama_lacks_tools(folder):
         remedy = "for Ollama, train it again with `finetune --chat-template chatml`"
         say(printable(f"warning: the Modelfile can't pass tools to this model, because {why}; {remedy}"), err=True)
+    if routes_differently(folder):
+        say(
+            f"warning: {GGUF_FILE} can give other answers than the trained model, because llama.cpp ignores "
+            "norm_topk_prob = false in its config; for the trained model's answers, load the folder with transformers",
+            err=True,
+        )
     file = folder / GGUF_FILE
     size = size_text(file.stat().st_size)
     ollama = command_line(["ollama", "create", "my-model", "--file", str(folder / "Modelfile")])

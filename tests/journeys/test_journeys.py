@@ -75,7 +75,7 @@ def test_journey(journey, tmp_path):
         if journey.data.is_chat:
             checks.evaluate_agrees(run, exports[-1])
         if journey.output.to_gguf:
-            checks.llama_cpp_agrees(exports[-1])
+            checks.llama_cpp_agrees(run, exports[-1])
         if journey.machine.has_gpu:
             gpu.only_cards_ran_the_model(run, status, folders[-1])
         checks.budget_suits_the_fleet(run, status)
