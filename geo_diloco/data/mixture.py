@@ -26,6 +26,7 @@ from geo_diloco.data.order import permutation
 from geo_diloco.data.streaming import ChunkId, ChunkSource, Sequences, left_out_like, resume
 from geo_diloco.errors import DataError
 from geo_diloco.manifest import DataSpec, RunManifest
+from geo_diloco.manifest.arithmetic import sum_in_order
 from geo_diloco.protocol.amendments import DataChanges, Reweighting
 
 SMALL_SEQUENCES = 20
@@ -150,7 +151,7 @@ class Mixture:
 
     def _next_stage(self, change: Reweighting) -> _Stage:
         offsets = self._stages[-1].offsets_at(change.first_share) if self._stages else [Fraction(0)] * len(self.sources)
-        rows = [Fraction(weight / sum(change.weights)) * self._rows_per_share for weight in change.weights]
+        rows = [Fraction(weight / sum_in_order(change.weights)) * self._rows_per_share for weight in change.weights]
         per_share = [count * per_row for count, per_row in zip(rows, self._chunks_per_row, strict=True)]
         return _Stage(change.first_share, offsets, per_share)
 

@@ -16,6 +16,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal, NewType
 
+from geo_diloco.manifest.arithmetic import sum_in_order
 from geo_diloco.manifest.codecs import DEFAULT_CODEC, CodecName, DenseCodecName
 from geo_diloco.manifest.policies import CORE_REVISION as CORE_REVISION
 from geo_diloco.manifest.policies import Policies, policies_of
@@ -348,7 +349,7 @@ class DataSpec:
 
     def weights(self) -> tuple[float, ...]:
         """Return each part's share of the sequences. They add up to 1."""
-        return tuple(each.weight / sum(other.weight for other in self.mix) for each in self.mix) or (1.0,)
+        return tuple(each.weight / sum_in_order(other.weight for other in self.mix) for each in self.mix) or (1.0,)
 
 
 @dataclass(frozen=True, kw_only=True)

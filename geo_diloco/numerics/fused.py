@@ -21,6 +21,7 @@ from torch import Tensor
 
 from geo_diloco.errors import FrameError, NonFiniteFrame
 from geo_diloco.manifest import CodecSpec, Digest
+from geo_diloco.manifest.arithmetic import sum_in_order
 from geo_diloco.manifest.codecs import SPARSE_BLOCK, kept_per_block
 from geo_diloco.numerics.codecs import frame as codec
 from geo_diloco.numerics.codecs import sparse
@@ -187,7 +188,7 @@ class PackedDelta:
         from geo_diloco.numerics import kernels
 
         squares = kernels.sparse_squares if self._is_sparse else kernels.int4_squares
-        return math.sqrt(sum(squares(chunk, *part) for _, chunk, part in self._overlaps(where)))
+        return math.sqrt(sum_in_order(squares(chunk, *part) for _, chunk, part in self._overlaps(where)))
 
     def add_to(self, sums: Tensor, where: slice, factor: float) -> None:
         from geo_diloco.numerics import kernels

@@ -6,6 +6,7 @@ from collections import deque
 from typing import NamedTuple
 
 from geo_diloco.manifest import FragmentId, PeerId, RunId, Version
+from geo_diloco.manifest.arithmetic import sum_in_order
 from geo_diloco.protocol.chain.former import ExactWork, FormerContributors
 from geo_diloco.protocol.chain.ledger import BASES_KEPT, Ledger
 from geo_diloco.protocol.chain.plausibility import LENGTHS_KEPT
@@ -114,7 +115,7 @@ def gap_commit(before: Ledger, after: Ledger, fragment: FragmentId, own: OwnWork
         quorum_wait_ms=0,
         grace_ms=0,
         close_reason="",
-        rbar=sum(lengths) / max(1, len(lengths)),
+        rbar=sum_in_order(lengths) / max(1, len(lengths)),
         rho=head.rho,
         rollback=head.rollback,
         tokens_total=after.tokens_total(),

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field, replace
 
 from geo_diloco.manifest import Digest, FragmentId, MonoMs, OuterSpec, PeerId, SyncSpec, Version
+from geo_diloco.manifest.arithmetic import sum_in_order
 from geo_diloco.protocol.chain.plausibility import Counted
 from geo_diloco.protocol.effects import MergeInput
 from geo_diloco.protocol.events import Merged
@@ -157,7 +158,7 @@ def merge_inputs(closing: ClosedRound) -> tuple[MergeInput, ...]:
 
 def participants(closing: ClosedRound) -> tuple[Participant, ...]:
     """Return the participants as the commit lists them. Their weights sum to the merge's portion."""
-    total = sum(counted.weight for counted in closing.counted)
+    total = sum_in_order(counted.weight for counted in closing.counted)
     return tuple(
         Participant(
             peer=item.contribution.id.peer,

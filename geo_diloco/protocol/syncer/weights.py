@@ -29,6 +29,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 
 from geo_diloco.manifest import FragmentId, MonoMs, PeerId, RunRules
+from geo_diloco.manifest.arithmetic import sum_in_order
 from geo_diloco.protocol.chain.ledger import Ledger
 from geo_diloco.protocol.chain.plausibility import (
     BATCH_FACTOR,
@@ -95,8 +96,8 @@ def portion(present: Sequence[float], absent: Sequence[float | None], reference:
     median = lower_median(present)
     missing = [median if weight is None else weight for weight in absent]
     weight_max = weight_cap([*present, *missing], reference)
-    held = sum(min(weight, weight_max) for weight in present)
-    return held / (held + sum(min(weight, weight_max) for weight in missing))
+    held = sum_in_order(min(weight, weight_max) for weight in present)
+    return held / (held + sum_in_order(min(weight, weight_max) for weight in missing))
 
 
 NEWCOMER_RATIO = 0.5
@@ -203,7 +204,7 @@ class WeightPolicy:
         for peer, item, each in zip(peers, taken, counted, strict=True):
             scale = min(each.scale, delta.scale if (delta := evidence.get(peer)) else 1.0)
             screened.append(replace(each, weight=weights[peer], scale=scale, norm=item.norm * scale))
-        return tuple(screened), min(1.0, sum(weights[peer] for peer in peers) / sum(weights.values()))
+        return tuple(screened), min(1.0, sum_in_order(weights[peer] for peer in peers) / sum_in_order(weights.values()))
 
     def _limit_by_standing(self, claimed: dict[PeerId, float], fragment: FragmentId) -> dict[PeerId, float]:
         """Return the claimed weights, reduced according to each learner's screening results and standing."""
@@ -216,15 +217,15 @@ class WeightPolicy:
             allowance = conduct.allowance if conduct and peer in recorded else 1.0
             factor = standings.factor(peer) * (delta.weight_factor if delta else 1.0)
             weights[peer] = factor * min(weight, ceiling, WEIGHT_FACTOR * median * allowance)
-        newcomers_max = NEWCOMER_RATIO * sum(weights[peer] for peer in recorded)
-        new = sum(weight for peer, weight in weights.items() if peer not in recorded)
+        newcomers_max = NEWCOMER_RATIO * sum_in_order(weights[peer] for peer in recorded)
+        new = sum_in_order(weight for peer, weight in weights.items() if peer not in recorded)
         share = newcomers_max / new if 0 < newcomers_max < new else 1.0
         return {peer: weight * (1.0 if peer in recorded else share) for peer, weight in weights.items()}
 
     def rbar_min(self, counted: Sequence[Counted], fragment: FragmentId) -> float:
         if self._membership.cadence is None:
             return 0.0
-        mean = sum(each.weight * each.norm for each in counted) / sum(each.weight for each in counted)
+        mean = sum_in_order(each.weight * each.norm for each in counted) / sum_in_order(each.weight for each in counted)
         return max(mean, self.screen.fragments[fragment].typical_norm)
 
     def _typical_norms(self, fragment: FragmentId) -> Sequence[float]:

@@ -1,5 +1,6 @@
 """What a loader reads after amendments of the weights, and with files left out."""
 
+import hashlib
 import json
 from collections import Counter
 from contextlib import closing
@@ -46,7 +47,7 @@ def mixture(weights, chunks=CHUNKS):
         index = CorpusIndex(block_bytes=1, num_chunks=count, num_shares=SHARES, random_access=True, **ranges)
         return ChunkSource(spec, index, read, Encoder())
 
-    return Mixture(spec, list(map(source, "abc", chunks)), [count * ROWS for count in chunks])
+    return Mixture(spec, list(map(source, "abc", chunks, strict=True)), [count * ROWS for count in chunks])
 
 
 def rows_of(source, numbers, shares=SHARES):
@@ -57,6 +58,14 @@ def rows_of(source, numbers, shares=SHARES):
 def follow(source, *changes):
     source.follow(DataChanges(tuple(Reweighting(*each) for each in changes)))
     return source
+
+
+def test_weights_whose_sum_is_rounded_give_the_stream_that_they_gave_on_python_3_11():
+    def digest(source):
+        return hashlib.sha256(" ".join(rows_of(source, range(SHARES))).encode()).hexdigest()[:16]
+
+    assert digest(mixture((0.1, 0.2, 0.3))) == "353655252efc0944"
+    assert digest(follow(mixture((1, 1, 1)), (2, (0.7, 0.2, 0.1)))) == "c6da656bb7e012a8"
 
 
 @pytest.mark.parametrize("chunks", [CHUNKS, (5, 30, 9)], ids=["many chunks", "sliced chunks"])
