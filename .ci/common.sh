@@ -15,6 +15,7 @@ mkdir "$checkout"
 tar -C "$(dirname "${BASH_SOURCE[0]}")/.." --exclude='./.venv*' --exclude=__pycache__ -c . |
     tar -C "$checkout" --no-same-owner -x
 cd "$checkout"
+python=python$(<.python-version)
 
 # The tests' packages, mypy's results and the journeys' reference models are kept between runs. Each is looked up by
 # the contents of the files that it depends on.
@@ -61,23 +62,21 @@ tools() {
     fi
 }
 
-# This has the host's Python, and none of the tests' packages.
+# This has none of the tests' packages.
 ordinary_install() {
-    command python3 -m venv "$scratch/venv"
+    "$python" -m venv "$scratch/venv"
     "$scratch/venv/bin/pip" install --quiet --no-compile -c constraints.txt .
 }
 
-# The tests spend half of their time in the interpreter, and the host's may be built without optimisation.
-python3() { "$scratch/python/bin/python3" "$@"; }
-
 # The copy has the packages' bytecode. Scripts begin with the path of their interpreter, which differs in each run.
-packages=$TEST_CACHE/packages-$(cat constraints.txt pyproject.toml | sha256sum | cut -c -16)
+packages=$TEST_CACHE/packages-$(cat .python-version constraints.txt pyproject.toml | sha256sum | cut -c -16)
 link_or_copy() { cp --archive --link "$@" 2>/dev/null || cp --archive --remove-destination "$@"; }
 restore_packages() {
     touch "$packages"
     link_or_copy "$packages/.venv-test" .
-    rm .venv-test/pyvenv.cfg .venv-test/bin/python{,3,3.11}
-    python3 -m venv --without-pip .venv-test
+    rm .venv-test/pyvenv.cfg
+    find .venv-test/bin -type l -delete # the links to the interpreter
+    "$python" -m venv --without-pip .venv-test
     find .venv-test -name '*-pytest-*.pyc' -delete # unlike Python, pytest does not correct the paths in its bytecode
     grep -rlI '^#!.*/\.venv-test/' .venv-test/bin | xargs sed -i "1s|^#!.*/\.venv-test/|#!$PWD/.venv-test/|"
 }
@@ -94,12 +93,11 @@ keep_packages() {
 # pip uses one core, so the installs run side by side.
 install_for_tests() {
     step "installs"
-    micromamba create --quiet --yes --prefix "$scratch/python" -c conda-forge python=3.11
     begin tools
     if [ -d "$packages" ]; then
         restore_packages
     else
-        python3 -m venv .venv-test
+        "$python" -m venv .venv-test
     fi
     .venv-test/bin/pip install --quiet --no-compile -c constraints.txt -e '.[test]'
     finish tools

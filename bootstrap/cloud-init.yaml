@@ -1,5 +1,5 @@
 #cloud-config
-# A bootstrap on Debian 12 or Ubuntu 24.04. Fill in the settings below.
+# A bootstrap on Ubuntu 26.04, which has Python 3.14. Fill in the settings below.
 # Do not add invites or passwords: any process on the machine may be able to read user data.
 write_files:
   - path: /etc/geo-diloco.env

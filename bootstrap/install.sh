@@ -1,13 +1,13 @@
 #!/bin/sh
 # Install or upgrade this checkout as /usr/local/bin/geo-diloco, with the CPU build of torch.
 #
-#   PYTHON       Interpreter, 3.11 or newer. Default: python3.
+#   PYTHON       Interpreter of Python 3.14. Default: python3.14.
 #   TORCH_INDEX  URL of PyTorch's CPU index. Not needed if pip already has or finds that build.
 #   EXTRAS       Optional dependencies, such as s3.
 set -eu
 umask 022
 
-python=${PYTHON:-python3}
+python=${PYTHON:-python3.14}
 venv=/usr/local/lib/geo-diloco
 
 fail() {
@@ -15,14 +15,18 @@ fail() {
     exit 2
 }
 
+is_suitable() {
+    "$1" -c 'import ensurepip, sys; sys.exit(sys.version_info[:2] != (3, 14))' 2>/dev/null
+}
+
 [ "$(id -u)" = 0 ] || fail "installing to $venv needs root; run this script with sudo"
-"$python" -c 'import ensurepip, sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null ||
-    fail "$python is not Python 3.11 or newer with venv; install python3-venv or set PYTHON"
+is_suitable "$python" || fail "$python is not Python 3.14 with venv; install python3.14-venv or set PYTHON"
 case $("$python" -c 'import os, sys; print(os.path.realpath(sys.executable))') in
-/home/* | /root/*) fail "$python is in a home folder, which the services cannot read; set PYTHON=/usr/bin/python3" ;;
+/home/* | /root/*) fail "$python is in a home folder, which the services cannot read; set PYTHON to one under /usr" ;;
 esac
 
-"$python" -m venv "$venv"
+# An existing environment would keep the interpreter with which it was made.
+is_suitable "$venv/bin/python" || "$python" -m venv --clear "$venv"
 cd "$(dirname "$0")/.."
 # Only torch comes from its index, which may lack the pinned versions of its dependencies.
 torch=$(grep '^torch==' constraints.txt)+cpu

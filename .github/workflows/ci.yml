@@ -26,7 +26,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - uses: mamba-org/setup-micromamba@v2
       - name: Make room for two installs of torch with its CUDA libraries
         run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet
@@ -48,7 +48,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - run: python -m pip install -c constraints.txt -e '.[test]'
       - run: python -m pytest @tests/portable.txt
       - if: runner.os == 'macOS' # the demo needs the DHT

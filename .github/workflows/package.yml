@@ -23,7 +23,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - run: python -m pip wheel --no-deps --wheel-dir dist .
       - uses: actions/upload-artifact@v4
         with:

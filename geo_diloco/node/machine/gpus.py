@@ -17,6 +17,7 @@ from geo_diloco import system
 from geo_diloco.devices.accelerators import accelerator_type, amd_architecture, device_module, is_integrated
 from geo_diloco.errors import ConfigError
 from geo_diloco.node.machine.torch_builds import ROCM_BUILD, XPU_BUILD, cuda_remedy, install_remedy
+from geo_diloco.version import PYTHON_VERSION
 
 PCI_DEVICES = Path("/sys/bus/pci/devices")
 ROCM_DEVICE = Path("/dev/kfd")
@@ -136,7 +137,8 @@ def _apple_problem(build: str) -> ConfigError | None:
         return ConfigError(
             "this Mac has an Apple GPU, but this Python is an x86-64 program under Rosetta",
             remedy="install Python for arm64, then run in the checkout: "
-            "arch -arm64 python3 -m venv .venv-arm64 && .venv-arm64/bin/pip install -c constraints.txt .",
+            f"arch -arm64 python{PYTHON_VERSION} -m venv .venv-arm64 && "
+            ".venv-arm64/bin/pip install -c constraints.txt .",
         )
     if platform.machine() != "arm64":
         return None

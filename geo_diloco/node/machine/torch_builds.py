@@ -8,6 +8,7 @@ from dataclasses import dataclass
 import torch
 
 from geo_diloco.system.shell import python_command
+from geo_diloco.version import PYTHON_VERSION
 from geo_diloco.version import TORCH_VERSION as TORCH_VERSION
 
 ROCM_BUILD = "rocm7.2"
@@ -44,18 +45,21 @@ def cuda_remedy(capability: int | None, driver: int | None) -> str:
             return install_remedy(build.tag, "check CUDA_VISIBLE_DEVICES, or reinstall NVIDIA's driver and restart")
     build = next((each for each in builds if _is_installed(each.tag)), builds[-1])
     update = f"update NVIDIA's driver to {build.driver_min} or newer"
-    return update if _is_installed(build.tag) else f"{update}, then run: {_install_command(build.tag)}"
+    return update if _is_installed(build.tag) else f"{update}, then {_install_advice(build.tag)}"
 
 
 def install_remedy(tag: str, if_installed: str) -> str:
     """Return the advice to install a build, which ends with the command, or `if_installed`."""
-    return if_installed if _is_installed(tag) else f"run: {_install_command(tag)}"
+    return if_installed if _is_installed(tag) else _install_advice(tag)
 
 
 def _is_installed(tag: str) -> bool:
     return str(torch.__version__) == f"{TORCH_VERSION}+{tag}"
 
 
-def _install_command(tag: str) -> str:
-    """Return the command for this environment. Without the tag in the version, pip would keep the installed build."""
-    return f"{python_command()} -m pip install torch=={TORCH_VERSION}+{tag} {_INDEX_OPTION}{tag}"
+def _install_advice(tag: str) -> str:
+    """Say how to install a build. Without the tag in the version, pip would keep the installed one."""
+    install = f"-m pip install torch=={TORCH_VERSION}+{tag} {_INDEX_OPTION}{tag}"
+    if platform.python_version().startswith(f"{PYTHON_VERSION}."):
+        return f"run: {python_command()} {install}"
+    return f"install geo-diloco again with Python {PYTHON_VERSION}, which that build needs, and run: python {install}"

@@ -7,9 +7,8 @@ import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 
-import miniupnpc
-
 from geo_diloco.errors import ConfigError
+from geo_diloco.system.shell import python_command
 
 LEASE_S = 600
 """How long a mapping outlives a process that is killed. It is renewed after a third of this time."""
@@ -21,7 +20,16 @@ class UpnpRouter:
     """The router of this machine's network. The library raises nothing more specific than `Exception`."""
 
     def __init__(self) -> None:
-        """Raises ConfigError if no router answers, or if it has no public address."""
+        """Raises ConfigError if miniupnpc is missing, if no router answers, or if it has no public address."""
+        try:
+            import miniupnpc
+        except ImportError as exc:
+            install = f"install a C compiler and make, and run `{python_command()} -m pip install miniupnpc`"
+            raise ConfigError(
+                "--port-mapping needs the package miniupnpc, which is not installed",
+                remedy=f"{install}; or forward the ports in the router's settings, and create the group with "
+                "--announce HOST instead",
+            ) from exc
         self._client = miniupnpc.UPnP()
         self._client.discoverdelay = DISCOVERY_MS
         try:

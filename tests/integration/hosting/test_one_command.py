@@ -7,9 +7,11 @@ import re
 import shutil
 import subprocess
 import sys
+from importlib import metadata
 from pathlib import Path
 
 import pytest
+import torch
 
 import geo_diloco
 from geo_diloco.common.join_command import PackageSource, commands_from
@@ -48,11 +50,19 @@ def new_user(root: Path) -> dict[str, str]:
     routes = ("PIP_", "UV_", "SSL_", "HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY")
     environment = {name: value for name, value in os.environ.items() if name.upper().startswith(routes)}
     environment |= {"HOME": str(root / "home"), "PATH": f"{Path(sys.base_prefix, 'bin')}:/usr/bin:/bin"}
-    folders = map(Path, os.environ.get("PIP_FIND_LINKS", "").split())
-    if wheels := [wheel for folder in folders for wheel in folder.glob(f"torch-{TORCH_VERSION}*.whl")]:
-        (root / "overrides.txt").write_text(f"torch @ {wheels[0].as_uri()}\n")  # uv does not read pip's settings
-        environment["UV_OVERRIDE"] = str(root / "overrides.txt")
+    if "PIP_FIND_LINKS" in os.environ:  # such a machine may not reach PyTorch's index, from which uv chooses a build
+        environment["UV_OVERRIDE"] = str(pips_build_of_torch(root / "wheels"))
     return environment
+
+
+def pips_build_of_torch(folder: Path) -> Path:
+    """Download the wheels that uv would look for in PyTorch's index, and return a file of overrides that names them."""
+    names = {each.name for each in metadata.distributions()} & {"torch", "triton"}
+    pins = [f"{name}=={metadata.version(name)}" for name in names]
+    subprocess.run([sys.executable, "-m", "pip", "download", "-q", "--no-deps", "-d", folder, *pins], check=True)
+    lines = [f"{wheel.name.partition('-')[0]} @ {wheel.as_uri()}\n" for wheel in folder.glob("*.whl")]
+    (folder / "overrides.txt").write_text("".join(lines))
+    return folder / "overrides.txt"
 
 
 @pytest.mark.timeout(2 * INSTALL_S)
@@ -92,4 +102,5 @@ def test_one_line_installs_and_joins_and_the_same_line_resumes(tmp_path, monkeyp
     python = (home / ".local/bin/geo-diloco").resolve().with_name("python")
     packages = installed(python, "-m", "pip", "list", "--format", "freeze")  # remedies name this pip
     assert f"torch=={TORCH_VERSION}" in packages and "hivemind==" in packages
-    assert shutil.which("nvidia-smi") or "nvidia" not in packages
+    was_given_cuda = "UV_OVERRIDE" in environment and torch.version.cuda is not None
+    assert shutil.which("nvidia-smi") or was_given_cuda or "nvidia" not in packages

@@ -73,8 +73,8 @@ def test_an_audit_reads_the_answers_after_long_prompts():
 
 
 FAMILIES = {
-    **dict.fromkeys(("llama", "qwen3", "gemma2", "gpt_neox", "gpt2"), True),
-    **dict.fromkeys(("mamba", "bloom", "lfm2", "opt"), False),
+    **dict.fromkeys(("llama", "qwen3", "gemma2", "gpt_neox", "gpt2", "opt"), True),
+    **dict.fromkeys(("mamba", "bloom", "lfm2"), False),
 }
 
 

@@ -100,7 +100,14 @@ def test_the_command_suits_the_card_and_driver(cuda, monkeypatch, installed, cap
         assert warning.endswith(f"/whl/{tag}")
 
 
+def test_a_python_without_the_build_is_not_told_to_install_it(monkeypatch) -> None:
+    monkeypatch.setattr(platform, "python_version", lambda: "3.15.1")
+    remedy = torch_builds.install_remedy("cu126", "")
+    assert remedy.startswith("install geo-diloco again with Python 3.14") and sys.executable not in remedy
+
+
 def test_powershell_gets_the_call_operator_before_a_quoted_path(monkeypatch) -> None:
+    monkeypatch.setattr(platform, "python_version", lambda: f"{torch_builds.PYTHON_VERSION}.0")
     monkeypatch.setattr(platform, "system", lambda: "Windows")
     monkeypatch.setattr(sys, "executable", r"D:\my runs\python.exe")
     assert torch_builds.install_remedy("other", "").startswith(r"run: & 'D:\my runs\python.exe' -m pip ")
@@ -109,6 +116,7 @@ def test_powershell_gets_the_call_operator_before_a_quoted_path(monkeypatch) -> 
 def test_the_advice_and_the_guide_name_the_pinned_torch(pytestconfig) -> None:
     pin = f"torch=={torch_builds.TORCH_VERSION}"
     assert pin in (pytestconfig.rootpath / "constraints.txt").read_text("utf-8").splitlines()
+    assert (pytestconfig.rootpath / ".python-version").read_text("utf-8").strip() == torch_builds.PYTHON_VERSION
     guide = (pytestconfig.rootpath / "docs/guides/install.md").read_text("utf-8")
     assert all(f"{pin}+{build.tag}" in guide for build in torch_builds.CUDA_BUILDS)
 
