@@ -41,6 +41,7 @@ def main() -> None:
 def _run_command() -> None:
     from geo_diloco.cli import app
 
+    _avoid_resource_tracker()
     if TAKES_PART.intersection(sys.argv[1:2]):
         from geo_diloco.node.control.deadline import LeaveDeadline
 
@@ -64,6 +65,14 @@ def _run_command() -> None:
         program.main(app.path_errors()(take_part))
     else:
         app.main()
+
+
+def _avoid_resource_tracker() -> None:
+    """With the default start method, even a progress bar's lock starts a process, which warns after a sudden exit."""
+    import multiprocessing
+
+    if sys.platform == "linux":
+        multiprocessing.set_start_method("fork", force=True)
 
 
 def _limit_exit() -> None:

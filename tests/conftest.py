@@ -11,6 +11,7 @@ import tempfile
 import time
 import uuid
 from collections.abc import Iterator
+from multiprocessing import forkserver, resource_tracker
 from pathlib import Path
 
 import hypothesis
@@ -274,9 +275,11 @@ def closed_port() -> Iterator[int]:
 
 def _left_behind() -> list[psutil.Process]:
     found = []
+    # The helpers of multiprocessing end with this process.
+    own = (os.getpid(), resource_tracker._resource_tracker._pid, forkserver._forkserver._forkserver_pid)
     for process in psutil.process_iter():
         try:
-            if process.pid != os.getpid() and process.environ().get(_SESSION_VARIABLE) == os.environ[_SESSION_VARIABLE]:
+            if process.pid not in own and process.environ().get(_SESSION_VARIABLE) == os.environ[_SESSION_VARIABLE]:
                 is_wine_desktop = process.cmdline()[-1:] == ["/desktop"]
                 if not is_wine_desktop:
                     found.append(process)

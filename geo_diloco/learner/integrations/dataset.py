@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from multiprocessing.context import get_spawning_popen
 from typing import Any, NoReturn
 
 import torch
@@ -32,6 +33,11 @@ class PeerDataset(IterableDataset[dict[str, Tensor]]):
         self._batches, self._chat = batches, chat
         self._rows: Iterator[dict[str, Tensor]] = iter(())
         self._last: dict[str, Tensor] | None = None
+
+    def __getstate__(self) -> object:
+        if get_spawning_popen() is not None:  # a worker that is not forked gets its dataset as a pickle
+            raise UserError(_NO_WORKERS)
+        return super().__getstate__()
 
     def __iter__(self) -> Iterator[dict[str, Tensor]]:
         if get_worker_info() is not None:

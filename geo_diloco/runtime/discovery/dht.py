@@ -14,10 +14,11 @@ import functools
 import importlib
 import importlib.util
 import logging
+import multiprocessing
 import os
 import sys
 import time
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from pathlib import Path
 from types import ModuleType
 from typing import Any, Self
@@ -303,6 +304,8 @@ def _import_hivemind() -> Path:
 
     strategy = sharing.get_sharing_strategy()  # type: ignore[no-untyped-call]
     hivemind = import_package_lazily("hivemind")
+    with _untracked_locks():
+        importlib.import_module("hivemind.utils")
     importlib.import_module("hivemind.dht")
     timed_storage = importlib.import_module("hivemind.utils.timed_storage")
     if timed_storage.get_dht_time is time.time:
@@ -312,6 +315,22 @@ def _import_hivemind() -> Path:
     if "HIVEMIND_LOGLEVEL" not in os.environ:
         logging.getLogger("hivemind").setLevel(logging.CRITICAL)
     return Path(str(hivemind.__file__)).parent
+
+
+@contextlib.contextmanager
+def _untracked_locks() -> Iterator[None]:
+    """Give hivemind locks for forked processes, which is how it starts its own.
+
+    The default kind would fix the script's start method, and start a process that warns after a sudden exit.
+    """
+    if sys.platform == "win32":
+        raise NotImplementedError
+    default = multiprocessing.Lock
+    multiprocessing.Lock = multiprocessing.get_context("fork").Lock
+    try:
+        yield
+    finally:
+        multiprocessing.Lock = default
 
 
 def _steady_clock() -> Callable[[], float]:

@@ -195,6 +195,13 @@ def test_the_dataset_continues_inside_a_batch() -> None:
 
 
 @pytest.mark.filterwarnings("ignore")
+def test_the_dataset_refuses_workers_that_are_not_forked() -> None:
+    loader = DataLoader(PeerDataset(lambda: iter([BATCH])), num_workers=1, multiprocessing_context="spawn")
+    with pytest.raises(UserError, match="num_workers=0"):
+        iter(loader)
+
+
+@pytest.mark.filterwarnings("ignore")
 def test_the_dataset_refuses_workers_and_other_ranks() -> None:
     batches = iter(DataLoader(PeerDataset(lambda: iter([BATCH])), num_workers=1, multiprocessing_context="fork"))
     with pytest.raises(UserError, match="num_workers=0"):
