@@ -9,7 +9,7 @@ import time
 def uptime_ns() -> int:
     """Return a monotonic time that keeps running while the machine sleeps."""
     if sys.platform == "win32":
-        return time.perf_counter_ns()  # `monotonic` has steps of 16 ms before Python 3.13
+        return time.monotonic_ns()
     return time.clock_gettime_ns(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
 
 

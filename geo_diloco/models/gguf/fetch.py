@@ -15,7 +15,7 @@ import sys
 import tarfile
 import tempfile
 from collections.abc import Callable
-from importlib.machinery import PathFinder
+from importlib.util import find_spec
 from pathlib import Path
 
 from geo_diloco import system
@@ -38,8 +38,7 @@ def fetch_converter(folder: Path, say: Callable[[str], None]) -> None:
     """Put the converter into `folder`, unless it is there. Raises ConfigError."""
     if (folder / SCRIPT).exists():
         return
-    # Before Python 3.12, an ordinary search for pip makes setuptools unimportable, and torch.compile needs it.
-    if PathFinder.find_spec("pip") is None:
+    if find_spec("pip") is None:
         raise ConfigError(
             "--gguf downloads llama.cpp's converter with pip, and this environment has none",
             remedy="run `uv pip install pip` or `python -m ensurepip`",

@@ -106,15 +106,10 @@ class _CachedDownload:
                     data = await self._fetch_piece(cache_url, f"{key.name}/{i}", size)
                     await asyncio.to_thread(self._store.append_piece, self._ref, i, 0, key.decrypt(i, data))
 
-        async def fetch_all() -> None:
+        try:
             async with asyncio.TaskGroup() as group:
                 for _ in range(min(CACHED_PIECES_MAX, len(missing))):
                     group.create_task(fetch_in_turn())
-
-        try:
-            # Before Python 3.13 a failed group leaves its task marked as cancelled. A caller's timeout in the same task
-            # would then raise CancelledError instead of TimeoutError.
-            await asyncio.create_task(fetch_all())
         except ExceptionGroup as failures:
             raise failures.exceptions[0] from None
 
