@@ -107,7 +107,7 @@ def compare(arguments: argparse.Namespace, scratch: Path) -> None:
     for name, file in files.items():
         with llama_server(file, scratch / "server.log") as address, ThreadPoolExecutor(SLOTS) as pool:
             answers = list(pool.map(partial(ask, address, found.prompting, arguments.max_tokens), questions))
-        same = sum(map(is_exact, answers, reference))
+        same = sum(map(is_exact, answers, reference, strict=True))
         label = f"llama.cpp, {name}, {size_text(file.stat().st_size)}"
         print(f"{label}: {score_text(answers, questions)}; transformers' answer on {same} rows", flush=True)
 

@@ -134,7 +134,7 @@ def _table(found: Sequence[Mapping[str, Any]]) -> str:
         trusted = "yes" if each["trusted"] else "no"
         rows.append((each["id"][:SHORT_ID], each["name"], each["device"], *counts, trusted, state))
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    return "\n".join(printable("  ".join(map(str.ljust, row, widths)).rstrip()) for row in rows)
+    return "\n".join(printable("  ".join(map(str.ljust, row, widths, strict=True)).rstrip()) for row in rows)
 
 
 @app.command()

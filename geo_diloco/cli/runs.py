@@ -99,7 +99,7 @@ def _table(found: list[dict[str, Any]]) -> str:
         amounts = f"{each['progress']:.0%}", size_text(each["bytes"])
         rows.append((*facts, *amounts, date, data, _settings_text(each), printable(_result_text(each, found, sets))))
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    lines = ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows]
+    lines = ["  ".join(map(str.ljust, row, widths, strict=True)).rstrip() for row in rows]
     if sum(each["heldout_loss"] is not None for each in found) > 1:
         lines.append("\nCompare losses only between runs with the same test set, which were measured on the same rows.")
     return "\n".join(lines)

@@ -10,7 +10,7 @@ import sys
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Concatenate, Literal, NamedTuple, ParamSpec, get_type_hints
+from typing import TYPE_CHECKING, Any, Concatenate, Literal, NamedTuple, get_type_hints
 
 if TYPE_CHECKING:  # type checkers read the declarations as the fields of a model
     from pydantic import BaseModel as _Model
@@ -27,7 +27,6 @@ UNSUPERVISED_VARIABLE = "UNSUPERVISED_GEO_DILOCO"
 """Makes `join` be its own peer, for a parent that kills or measures it. Releases refuse unknown `GEO_DILOCO_` names."""
 
 Unit = Literal["size", "limit", "duration", "rate", "amount"]
-_Arguments = ParamSpec("_Arguments")
 
 
 class Setting(NamedTuple):
@@ -56,7 +55,9 @@ class Setting(NamedTuple):
     """Whether the flag of a text may be repeated. Commas then separate its values."""
 
 
-def _group(declare: Callable[Concatenate[str, _Arguments], Setting], heading: str) -> Callable[_Arguments, Any]:
+def _group[**Arguments](
+    declare: Callable[Concatenate[str, Arguments], Setting], heading: str
+) -> Callable[Arguments, Any]:
     """Return a function that declares a setting of one group. It returns `Any`, to suit a field of any type."""
     return partial(declare, heading)
 

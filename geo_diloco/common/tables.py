@@ -2,13 +2,8 @@
 
 from __future__ import annotations
 
-from typing import TypeVar
 
-K = TypeVar("K")
-V = TypeVar("V")
-
-
-def put_newest(table: dict[K, V], key: K, value: V, size_max: int) -> None:
+def put_newest[K, V](table: dict[K, V], key: K, value: V, size_max: int) -> None:
     """Store the value as the newest entry, and drop the oldest ones beyond `size_max`."""
     table.pop(key, None)
     table[key] = value

@@ -29,7 +29,7 @@ count = 1
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationError
 
@@ -40,7 +40,6 @@ from geo_diloco.manifest.codecs import DEFAULT_CODEC, CodecName
 MACHINES_MAX = 1000
 """The most machines that a fleet file may describe, volunteers included. An entry with `count = N` is N machines."""
 
-Section = TypeVar("Section", bound=BaseModel)
 _STRICT = ConfigDict(frozen=True, extra="forbid", allow_inf_nan=False, strict=True)
 """Strict validation, so that `step_s = true` is not read as one second."""
 
@@ -124,7 +123,7 @@ def load_fleet(path: Path) -> FleetFile:
     return FleetFile(model=model, sync=sync, machines=machines, volunteers=volunteers)
 
 
-def _section(path: Path, value: Any, name: str, kind: type[Section]) -> Section:
+def _section[Section: BaseModel](path: Path, value: Any, name: str, kind: type[Section]) -> Section:
     if not isinstance(value, dict):
         raise ConfigError(f"{path}: {name} = {shown(value)}; expected a table with {', '.join(kind.model_fields)}")
     try:

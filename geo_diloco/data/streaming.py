@@ -29,7 +29,7 @@ CURSOR_STRIDE = 1 << 28
 LEFT_OUT = 0xFFFF_FFFF
 """Fills a sequence that the owner has left out. It keeps its place, so that cursors stay valid."""
 
-Sequences = Generator[tuple[NDArray[Any], int], None, None]
+Sequences = Generator[tuple[NDArray[Any], int]]
 ChunkId = tuple["ChunkSource", int]
 
 

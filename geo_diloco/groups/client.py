@@ -44,7 +44,7 @@ class GroupClient:
         """Why an address could not be used even if the owner were there. Its own absence is normal."""
         member = self._identity.peer_id
         proof = admission_proof(invite.secret, member)
-        self._fields = description | {"group": invite.group, "member": member, "proof": proof}
+        self._fields: dict[str, Any] = description | {"group": invite.group, "member": member, "proof": proof}
 
     @property
     def obstacle(self) -> str:

@@ -775,7 +775,7 @@ class Learner:
             self.finished = True
             self.finish_reason = order.reason
 
-    def _run_lockstep_duties(self) -> Generator[Accept, Order | None, None]:
+    def _run_lockstep_duties(self) -> Generator[Accept, Order | None]:
         for duty in lockstep_duties(self.num_steps, self._setup.manifest.sync):
             wanted = SampleOrder if duty.kind == "sample" else AdoptOrder
             done = False

@@ -204,7 +204,7 @@ def _each_example(query: Tensor, key: Tensor, value: Tensor, examples: ExampleBo
     """Make one call per example. On a GPU with fused kernels, so many launches would cost more than they save."""
     attend = partial(nn.functional.scaled_dot_product_attention, is_causal=True, scale=scale, enable_gqa=True)
     parts = [each[None].transpose(1, 2).split(examples.lengths, dim=2) for each in (query, key, value)]  # type: ignore[no-untyped-call]
-    return torch.cat([output.squeeze(0).transpose(0, 1) for output in map(attend, *parts)])
+    return torch.cat([output.squeeze(0).transpose(0, 1) for output in map(attend, *parts, strict=True)])
 
 
 def _flash(query: Tensor, key: Tensor, value: Tensor, examples: ExampleBounds, scale: float | None) -> Tensor:

@@ -153,7 +153,8 @@ class _TensorBudget(TorchFunctionMode):
             raise _TooLarge(f"it has over {TENSORS_MAX:,} tensors")
         if (func in _SHAPED or func in _OTHER_CONSTRUCTORS) and str(kwargs.get("device")) != "meta":
             options = {key: value for key, value in kwargs.items() if key not in ("generator", "out", "pin_memory")}
-            self._allocated += _size((torch.empty if func in _SHAPED else func)(*args, **options | {"device": "meta"}))
+            options["device"] = "meta"
+            self._allocated += _size((torch.empty if func in _SHAPED else func)(*args, **options))
             self.require(self._allocated)
         result = func(*args, **kwargs)
         if (

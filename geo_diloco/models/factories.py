@@ -10,18 +10,17 @@ import sys
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from types import ModuleType
-from typing import Any, TypeVar
+from typing import Any
 
 from torch import nn
 
 from geo_diloco.common.observability import one_line
 from geo_diloco.errors import ModelError
 
-Factory = TypeVar("Factory", bound=Callable[..., nn.Module])
 _MARK = "__geo_diloco_model_factory__"
 
 
-def model_factory(function: Factory) -> Factory:
+def model_factory[Factory: Callable[..., nn.Module]](function: Factory) -> Factory:
     """Mark a function as a model factory, which a manifest may name as `module:function`.
 
     Peers call only marked functions, because a manifest may come from a stranger. For the same reason, the function

@@ -21,7 +21,7 @@ import tempfile
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Coroutine, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from geo_diloco.common.retry import cancel_all
 from geo_diloco.config import PeerConfig, default_root
@@ -42,8 +42,6 @@ from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.runtime.wire.proof import PROOF_ENTRIES_MAX, Authority, read_proof
 from geo_diloco.runtime.wire.urls import address_from_url, is_address, is_bootstrap_url, url_from_address, url_from_host
 
-K = TypeVar("K")
-T = TypeVar("T")
 Candidate = tuple[PeerId | None, str]
 """A peer's id, or None if it is unknown, and its address."""
 CANDIDATES_MAX = 64
@@ -175,7 +173,7 @@ async def listed_over_http(run: RunId, bootstraps: Sequence[str]) -> list[str]:
 # ---- queries
 
 
-async def try_peer(
+async def try_peer[T](
     request: Awaitable[T], timeout_s: float | None, on_failure: Callable[[Exception], object] = lambda error: None
 ) -> T | None:
     """Await a request to one peer. If it times out, fails or is refused, call `on_failure` and return None."""
@@ -187,7 +185,7 @@ async def try_peer(
         return None
 
 
-async def first_answer(candidates: Collection[K], ask: Callable[[K], Coroutine[Any, Any, T | None]]) -> T | None:
+async def first_answer[K, T](candidates: Collection[K], ask: Callable[[K], Coroutine[Any, Any, T | None]]) -> T | None:
     """Query all candidates concurrently, return the first answer that is not None, and cancel the other queries.
 
     Candidates that are added to the collection during the search are queried too.
@@ -208,7 +206,7 @@ async def first_answer(candidates: Collection[K], ask: Callable[[K], Coroutine[A
         await cancel_all(tasks.values())
 
 
-async def all_answers(candidates: Collection[K], ask: Callable[[K], Awaitable[T | None]]) -> dict[K, T]:
+async def all_answers[K, T](candidates: Collection[K], ask: Callable[[K], Awaitable[T | None]]) -> dict[K, T]:
     """Query all candidates concurrently, and return the answers that are not None in the candidates' order."""
     answers: dict[K, T | None] = {}
 

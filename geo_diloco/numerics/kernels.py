@@ -12,7 +12,7 @@ to an unsigned type where the test for a negative one would slow a loop down.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import numba
 import numpy as np
@@ -21,7 +21,6 @@ from numpy.typing import NDArray
 from geo_diloco.numerics.codecs.quantize import Floats, Octets
 from geo_diloco.numerics.codecs.sparse import GAP_MAX, TIE_STRIDE
 
-F = TypeVar("F", bound=Callable[..., Any])
 Constants = tuple[np.float32, np.float32, np.float32, np.float32]
 """eta, mu, 1 / eta and 1 / (1 + mu)."""
 Integers = NDArray[np.int32]
@@ -43,18 +42,18 @@ _FACTOR_MAX = 1e37
 _SCALE_MAX = int(np.float32(np.finfo(np.float32).max / np.float32(7)).view(np.uint32)) & 0xFFFF0000
 
 
-def _compiled(function: F, **options: Any) -> F:
+def _compiled[F: Callable[..., Any]](function: F, **options: Any) -> F:
     try:
         return cast(F, numba.njit(function, nogil=True, error_model="numpy", cache=True, **options))
     except RuntimeError:  # no folder is writable, so each process compiles
         return cast(F, numba.njit(function, nogil=True, error_model="numpy", **options))
 
 
-def _inlined(function: F) -> F:
+def _inlined[F: Callable[..., Any]](function: F) -> F:
     return _compiled(function, inline="always")
 
 
-def _reordered(function: F) -> F:
+def _reordered[F: Callable[..., Any]](function: F) -> F:
     return _compiled(function, fastmath={"reassoc", "contract"})
 
 

@@ -8,11 +8,9 @@ codes, so do not rename them.
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Any, Generic, TypeAlias, TypeVarTuple
+from typing import Any
 
 from geo_diloco.manifest import PeerId
-
-Fields = TypeVarTuple("Fields")
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,11 +30,11 @@ class Reason:
         return {"type": "str"}
 
 
-Text: TypeAlias = Reason | str
+Text = Reason | str
 """A reason from this core, or a sentence from a handler, another peer or the stored chain. Never branch on a string."""
 
 
-class Code(Generic[*Fields]):
+class Code[*Fields]:
     """A kind of reason. Its name is that of its attribute in `Why`, in lower case."""
 
     def __init__(self, *field_names: str) -> None:

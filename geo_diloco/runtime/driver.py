@@ -14,7 +14,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Coroutine, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 
 from geo_diloco import system
 from geo_diloco.common.observability import EventLog
@@ -26,9 +26,6 @@ from geo_diloco.protocol.events import Event, Tick
 from geo_diloco.protocol.peer import PeerMachine
 from geo_diloco.runtime.cgroups import num_processors
 from geo_diloco.tape import TapeWriter
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 Interpreter = Callable[[Any], None]
 """A function that starts one type of effect and returns without blocking."""
@@ -61,18 +58,18 @@ class Worker:
         self._readonly = ThreadPoolExecutor(self.num_readonly_threads, thread_name_prefix=f"{name}-readonly")
         self._writer = ThreadPoolExecutor(1, thread_name_prefix=f"{name}-writer")
 
-    async def call(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+    async def call[**P, T](self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
         return await asyncio.wrap_future(self._submit(None, partial(function, *args, **kwargs)))
 
-    async def call_for(self, fragment: int, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+    async def call_for[**P, T](self, fragment: int, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
         """Run a function that touches the state of this fragment only."""
         return await asyncio.wrap_future(self._submit(fragment, partial(function, *args, **kwargs)))
 
-    def begin(self, function: Callable[[], T], fragment: int | None = None) -> asyncio.Future[T]:
+    def begin[T](self, function: Callable[[], T], fragment: int | None = None) -> asyncio.Future[T]:
         """Like `call` or `call_for`, but queue the function now. It still runs if the future is cancelled."""
         return asyncio.shield(asyncio.wrap_future(self._submit(fragment, function)))
 
-    def _submit(self, fragment: int | None, function: Callable[[], T]) -> Future[T]:
+    def _submit[T](self, fragment: int | None, function: Callable[[], T]) -> Future[T]:
         if not self._fragment_pools:
             return self._pool.submit(function)
         own, others = (
@@ -97,12 +94,12 @@ class Worker:
         current = next((pool for other, pool, _ in self._unfinished if other == fragment), None)
         return current or min(self._fragment_pools, key=lambda pool: sum(each[1] is pool for each in self._unfinished))
 
-    async def call_readonly(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+    async def call_readonly[**P, T](self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
         """Run a function on the read-only pool, in no particular order. It may read only state that never changes."""
         loop = asyncio.get_running_loop()
         return await loop.run_in_executor(self._readonly, lambda: function(*args, **kwargs))
 
-    async def call_writer(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+    async def call_writer[**P, T](self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
         """Run a long disk write on the writer thread. Writes run in order, and do not delay merges or checks."""
         loop = asyncio.get_running_loop()
         return await loop.run_in_executor(self._writer, lambda: function(*args, **kwargs))

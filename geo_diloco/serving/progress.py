@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from itertools import groupby
@@ -93,7 +94,7 @@ class Countdown:
         expected_s = max(1.0, self._left_s - passed_s)
         window_s = min(SMOOTHING_S, (now - self._began_at) / 3, expected_s / 2)  # the first steps are slow
         weight = passed_s / max(passed_s, window_s, 1.0)
-        self._left_s = expected_s * (estimate_s / expected_s) ** weight
+        self._left_s = expected_s * math.pow(estimate_s / expected_s, weight)
         return self._left_s
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Protocol
 
 from geo_diloco.manifest import BootId, MonoMs, PeerId
 from geo_diloco.planning.rules.tuner import Tuner
@@ -118,10 +118,7 @@ class LinkEnd(Protocol):
     def link_lost(self, link: Any, peer: PeerId) -> None: ...
 
 
-End = TypeVar("End", bound=LinkEnd)
-
-
-class SimLink(Generic[End]):
+class SimLink[End: LinkEnd]:
     """A control connection. Each direction is ordered, and whatever is in flight is lost when the link breaks."""
 
     def __init__(self, clock: EventQueue, dialer: End, acceptor: End, delay_ms: Callable[[], int]) -> None:

@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import BinaryIO, Literal, TypeVar
+from typing import BinaryIO, Literal
 
 if sys.platform == "win32":
     from geo_diloco.system.windows import files as windows
@@ -22,7 +22,6 @@ else:
     import fcntl
     import resource
 
-T = TypeVar("T")
 
 BUSY_S = 5.0
 """How long to wait on Windows for another program to close a file."""
@@ -156,7 +155,7 @@ def remove(path: Path) -> None:
         _when_closed(path.unlink)
 
 
-def _when_closed(operation: Callable[[], T]) -> T:
+def _when_closed[T](operation: Callable[[], T]) -> T:
     if sys.platform == "win32":
         for _ in range(round(BUSY_S / _RETRY_S)):
             with suppress(PermissionError):

@@ -41,7 +41,7 @@ class Trainer:
 
         def is_restored() -> bool:
             self.learner.carry_out_orders()
-            return not self.optimizer.state and all(map(torch.equal, self.model.parameters(), wanted))
+            return not self.optimizer.state and all(map(torch.equal, self.model.parameters(), wanted, strict=True))
 
         wait_until(is_restored, "the learner to hold exactly the snapshot")
 

@@ -3,11 +3,8 @@
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from typing import TypeVar
 
 import psutil
-
-T = TypeVar("T")
 
 LIMIT_S = 300.0
 """Guards against hangs only: far more than a busy machine needs."""
@@ -21,7 +18,7 @@ def is_alive(process):
     return False
 
 
-def wait_until(condition: Callable[[], T], what: str, *, details: Callable[[], str] = str) -> T:
+def wait_until[T](condition: Callable[[], T], what: str, *, details: Callable[[], str] = str) -> T:
     """Return the condition's first true value."""
     deadline = time.monotonic() + LIMIT_S
     while True:

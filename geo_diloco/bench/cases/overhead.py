@@ -222,7 +222,8 @@ class _TrainerProcess:
             self._process.stdin.write(b"\n")
         result = self._read()
         self.commits = result.pop("commits_total")
-        return TurnUsage(**result | {"children_s": max(0.0, _tree_cpu_s(self.tree[1:]) - children_began_s)})
+        result["children_s"] = max(0.0, _tree_cpu_s(self.tree[1:]) - children_began_s)
+        return TurnUsage(**result)
 
     def leave(self) -> None:
         with suppress(subprocess.TimeoutExpired):

@@ -12,7 +12,7 @@ from collections import defaultdict
 from collections.abc import Collection, Coroutine, Mapping
 from contextlib import AbstractContextManager, AsyncExitStack, nullcontext
 from functools import partial
-from typing import Any, Generic, Self, TypeVar
+from typing import Any, Self
 
 from geo_diloco.bench.harness.relay import Flow, Flows, LinkQueue, Relay
 from geo_diloco.bench.harness.usage import dialer_or_parent
@@ -21,14 +21,12 @@ from geo_diloco.node.addresses.settings import free_port
 _UNSHAPED_BYTES_PER_S = 1.25e9
 _LAG_PROBE_S = 0.02
 _CALL_S = 60.0
-T = TypeVar("T")
-HostId = TypeVar("HostId")
 
 Passed = Mapping[tuple[str, str], tuple[int, int]]
 """Bytes sent to the server and bytes sent back, for each (client, server) pair."""
 
 
-class RelayNetwork(Generic[HostId]):
+class RelayNetwork[HostId]:
     """A context manager that runs the relays in a thread. Connections from unregistered processes are rejected."""
 
     def __init__(self, *, round_trip_s: float = 0.0) -> None:
@@ -108,7 +106,7 @@ class RelayNetwork(Generic[HostId]):
 
         return self._call(read_and_reset())
 
-    def _call(self, coroutine: Coroutine[Any, Any, T]) -> T:
+    def _call[T](self, coroutine: Coroutine[Any, Any, T]) -> T:
         return asyncio.run_coroutine_threadsafe(coroutine, self._loop).result(_CALL_S)
 
     def _probe_lag(self, due: float) -> None:

@@ -6,14 +6,12 @@ import json
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from geo_diloco.demo.files import toml_from_manifest
 from geo_diloco.demo.processes import READY_S, Child, Children
 from geo_diloco.manifest import RunManifest, StopSpec
 from geo_diloco.tape import read_tape
-
-E = TypeVar("E")
 
 
 def long_demo(**model_config: int) -> RunManifest:
@@ -40,7 +38,7 @@ def json_lines(path: Path) -> list[Any]:
     return [json.loads(line) for line in path.read_text("utf-8").split("\n")[:-1]]
 
 
-def tape_events(kind: type[E], *tapes: Path) -> Iterator[tuple[int, E]]:
+def tape_events[E](kind: type[E], *tapes: Path) -> Iterator[tuple[int, E]]:
     """Yield each event of one type with its time in milliseconds, across restarts."""
     records = (record for tape in tapes for boot in read_tape(tape) for record in boot.events)
     return ((record.at, record.event) for record in records if isinstance(record.event, kind))

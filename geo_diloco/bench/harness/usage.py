@@ -9,18 +9,15 @@ import time
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import TypeVar
 
 import psutil
 
 from geo_diloco.errors import ConfigError
 
-Name = TypeVar("Name")
-T = TypeVar("T")
 _TABLE = Path("/proc/net/tcp")
 
 
-def timed(call: Callable[[], T]) -> tuple[float, T]:
+def timed[T](call: Callable[[], T]) -> tuple[float, T]:
     """Return the seconds that a call takes, and its result."""
     began = time.perf_counter()
     result = call()
@@ -67,7 +64,7 @@ def machine_busy_s() -> float:
     return float(sum(getattr(used, name) for name in used._fields if name not in idle))
 
 
-def dialer_of(port: int, relay_port: int, pids: Mapping[Name, int]) -> Name | None:
+def dialer_of[Name](port: int, relay_port: int, pids: Mapping[Name, int]) -> Name | None:
     """Return the key in `pids` of the process that connected from loopback `port` to `relay_port`, or None."""
     if not _TABLE.exists():
         return next((name for name, pid in pids.items() if _has_socket(pid, port, relay_port)), None)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass, replace
-from typing import Any, TypeAlias
+from typing import Any
 
 import torch
 from numpy.typing import NDArray
@@ -71,7 +71,7 @@ class MaskedBatch:
         return {name: tensor.to(self.device) for name, tensor in inputs.items()}
 
 
-Batch: TypeAlias = Tensor | MaskedBatch
+Batch = Tensor | MaskedBatch
 
 
 def as_batch(rows: Tensor, spec: DataSpec) -> Batch:

@@ -10,7 +10,7 @@ import math
 import warnings
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -35,7 +35,6 @@ from geo_diloco.learner.checkpoint.shard_files import INDEX, ShardIndex, StoredS
 from geo_diloco.learner.checkpoint.tensorfile import write_tensors
 from geo_diloco.numerics.buffers import zero_vector
 
-_T = TypeVar("_T")
 _Files = Mapping[int, Mapping[str, Tensor]]
 
 
@@ -89,8 +88,8 @@ def _reduced(tensor: Tensor) -> Tensor:
     return tensor
 
 
-def _completed(result: _T) -> Future[_T]:
-    future: Future[_T] = Future()
+def _completed[T](result: T) -> Future[T]:
+    future: Future[T] = Future()
     future.set_result(result)
     return future
 

@@ -6,13 +6,12 @@ import os
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from geo_diloco.errors import GeoDilocoError, RankError, UserError
 from geo_diloco.learner.distributed.failures import rank_failures
 from geo_diloco.learner.distributed.group import RankGroup
 
-T = TypeVar("T")
 _RETURN, _RAISE = "return", "raise"
 _SHARED = "raised_on_all_ranks"
 
@@ -30,7 +29,7 @@ class RankCalls:
         self._failure: BaseException | None = None
         self._deferred: list[tuple[str, object]] = []
 
-    def gather(self, name: str, function: Callable[[], T]) -> list[T]:
+    def gather[T](self, name: str, function: Callable[[], T]) -> list[T]:
         """Run a function without collectives on every rank. Returns all results, or raises the first error."""
         if self._owner != (os.getpid(), threading.get_ident()):
             raise UserError(f"{name} is a collective call: make it in the thread that joined, not in a loader's worker")
@@ -50,7 +49,7 @@ class RankCalls:
                 raise mark_shared(error or failure)
         return [cast(T, value) for _, value, _ in outcomes]
 
-    def lead(self, function: Callable[[], T]) -> T:
+    def lead[T](self, function: Callable[[], T]) -> T:
         """Run `function` on rank 0, and return or raise its outcome on every rank."""
         if not self.group.is_leader:
             return cast(T, self._follow())

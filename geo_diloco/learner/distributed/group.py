@@ -10,7 +10,7 @@ from collections import defaultdict
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import timedelta
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import torch
 import torch.distributed as dist
@@ -18,8 +18,6 @@ import torch.distributed as dist
 from geo_diloco.common.silence import Silence
 from geo_diloco.errors import RankError
 from geo_diloco.learner.distributed.failures import rank_failures
-
-T = TypeVar("T")
 
 TIMEOUT = timedelta(hours=1)
 """The timeout for a rank that hangs. One that exits is usually noticed at once, because its connections close."""
@@ -106,7 +104,7 @@ class RankGroup:
                 dist.init_process_group(backend, store=store, rank=rank, world_size=size)
             return cls(job_store, store)
 
-    def broadcast(self, value: T | None = None) -> T:
+    def broadcast[T](self, value: T | None = None) -> T:
         """Return rank 0's value, however long rank 0 takes. Signal handlers run during the wait."""
         if self.is_leader:
             self._slot.write(value)
@@ -123,7 +121,7 @@ class RankGroup:
                 dist.broadcast_object_list(box, src=0, group=self.process_group)
         return cast(T, value if self.is_leader else box[0])
 
-    def all_gather(self, value: T) -> list[T]:
+    def all_gather[T](self, value: T) -> list[T]:
         """Return every rank's value, in rank order."""
         self._slot.write(value)
         with rank_failures():

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Generator, Mapping
-from typing import Any, NoReturn, Protocol, TypeVar
+from typing import Any, NoReturn, Protocol
 
 from torch import Tensor
 from torch.optim.lr_scheduler import LRScheduler
@@ -16,12 +16,11 @@ from geo_diloco.learner.port import Accept, Order
 from geo_diloco.learner.step import Learner, checked_tokens
 from geo_diloco.learner.training_state import TrainingState
 
-T = TypeVar("T")
 _Report = tuple[int, float | None]
 
 
 class LeaderCall(Protocol):
-    def __call__(self, name: str, function: Callable[[list[Any]], T], argument: Callable[[], object] = ...) -> T:
+    def __call__[T](self, name: str, function: Callable[[list[Any]], T], argument: Callable[[], object] = ...) -> T:
         """Run `function` on rank 0 with each rank's `argument()`, and return its result on all ranks."""
 
 
@@ -131,7 +130,7 @@ class DistributedLearner(Learner):
         """Whether a checkpoint is being written. Always False except on rank 0, which completes each checkpoint."""
         return self._inner is not None and self._inner.is_saving
 
-    def _call(
+    def _call[T](
         self, name: str, method: Callable[[Learner, list[Any]], T], argument: Callable[[], object] = lambda: None
     ) -> T:
         def lead(arguments: list[Any]) -> tuple[T, tuple[int, int, int, int | None], tuple[bool, str, float, float]]:

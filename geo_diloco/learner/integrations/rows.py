@@ -29,7 +29,7 @@ class RowSource:
         self._epoch = -1
         self._order: NDArray[Any] = np.arange(0)
 
-    def sequences(self, share: int, epoch: int, cursor: int) -> Generator[tuple[NDArray[Any], int], None, None]:
+    def sequences(self, share: int, epoch: int, cursor: int) -> Generator[tuple[NDArray[Any], int]]:
         if epoch != self._epoch:
             # Unlike NumPy's newer generators, this one gives the same order in every release.
             self._order = np.random.RandomState([self._spec.seed % 2**32, epoch]).permutation(self.num_rows)

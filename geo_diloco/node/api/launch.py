@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from functools import partial
 from pathlib import Path
-from typing import Any, Generic, TypeVar
+from typing import Any
 from weakref import WeakValueDictionary
 
 from geo_diloco.config import PeerConfig, peer_config_from
@@ -72,7 +72,6 @@ LINGER_S = 60.0
 """Seconds that a syncer stays after the run has finished and its last peer has left. A standby counts from the finish.
 """
 POLL_S = 0.1
-Server = TypeVar("Server", bound=ListeningPeer)
 _agreement = RankAgreement()
 _interactive_peers: WeakValueDictionary[tuple[str, Path | None, int], Peer] = WeakValueDictionary()
 
@@ -247,7 +246,7 @@ def run_standby(invite: str | Path | Invite, config: PeerConfig) -> int:
     return 0
 
 
-class ForegroundServer(Generic[Server]):
+class ForegroundServer[Server: ListeningPeer]:
     """A founder or standby that has the process to itself."""
 
     def __init__(self, peer: Server, signals: StopSignals) -> None:
@@ -276,7 +275,9 @@ class ForegroundServer(Generic[Server]):
 
 
 @contextmanager
-def in_foreground(role: str, config: PeerConfig, start: Callable[..., Server]) -> Iterator[ForegroundServer[Server]]:
+def in_foreground[Server: ListeningPeer](
+    role: str, config: PeerConfig, start: Callable[..., Server]
+) -> Iterator[ForegroundServer[Server]]:
     """Start a founder or standby, which a signal, `geo-diloco leave` or an exceeded limit then asks to stop."""
     set_threads(config.threads)
     supervisor: PeerSupervisor = PeerSupervisor(role, lambda: signals.stop_requested.set())

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 from itertools import islice
 from pathlib import Path
 from types import TracebackType
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 import torch
@@ -39,7 +39,6 @@ from geo_diloco.node.resources.fitting import CHOICES
 from geo_diloco.numerics.fragments import Layout
 from geo_diloco.system.processes import lower_priority
 
-T = TypeVar("T")
 FOLDER_WAIT_S = 120.0
 """How long a killed rank's standby or data workers may take to release the run folder."""
 
@@ -221,7 +220,9 @@ class DistributedPeer(Peer):
             self.manifest, self.world_size, scaled=self._fitting.is_fitted and self.device.type != "cpu"
         )
 
-    def _call(self, name: str, function: Callable[[list[Any]], T], argument: Callable[[], object] = lambda: None) -> T:
+    def _call[T](
+        self, name: str, function: Callable[[list[Any]], T], argument: Callable[[], object] = lambda: None
+    ) -> T:
         """Implements `LeaderCall`."""
         self._check_open()
         reports = self._calls.gather(name, lambda: (self._relay.send(), argument()))

@@ -5,7 +5,6 @@ from __future__ import annotations
 import random
 import threading
 from collections.abc import Callable, Iterator
-from typing import TypeVar
 
 from torch import Tensor
 
@@ -30,8 +29,6 @@ from geo_diloco.node.resources.batch_limit import BatchLimit
 from geo_diloco.protocol.effects import StartTraining
 from geo_diloco.protocol.messages import BlobRef
 from geo_diloco.runtime.storage.store import BlobStore
-
-_B = TypeVar("_B")
 
 
 class PeerReader:
@@ -119,7 +116,7 @@ class PeerReader:
 
         return self._until_stopped(read)
 
-    def _until_stopped(self, read: Callable[[RunSchedule], _B]) -> Iterator[_B]:
+    def _until_stopped[B](self, read: Callable[[RunSchedule], B]) -> Iterator[B]:
         while (handler := self._handler) is not None and handler.allotment is not None:
             try:
                 with self._session.signals.raising():  # reading a share may take long

@@ -13,12 +13,10 @@ import concurrent.futures
 import sys
 import threading
 from collections.abc import Callable, Coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 from geo_diloco.errors import SlowError, UserError
 from geo_diloco.system.network import new_event_loop
-
-T = TypeVar("T")
 
 POLL_S = 0.1
 
@@ -48,7 +46,7 @@ class NodeThread:
         self.loop.run_until_complete(self.loop.shutdown_asyncgens())
         self.loop.close()
 
-    def submit(self, coroutine: Coroutine[Any, Any, T]) -> concurrent.futures.Future[T]:
+    def submit[T](self, coroutine: Coroutine[Any, Any, T]) -> concurrent.futures.Future[T]:
         """Schedule a coroutine on the loop. Raises UserError if the script has already closed the peer."""
         if self.loop.is_closed():
             coroutine.close()
@@ -61,7 +59,7 @@ class NodeThread:
         """Run a task until `stop` cancels it."""
         self._background.append(self.call(lambda: asyncio.create_task(coroutine)))
 
-    def wait(
+    def wait[T](
         self,
         coroutine: Coroutine[Any, Any, T],
         *,
@@ -94,7 +92,7 @@ class NodeThread:
             future.cancel()
             raise
 
-    def call(self, function: Callable[[], T], *, timeout_s: float | None = None) -> T:
+    def call[T](self, function: Callable[[], T], *, timeout_s: float | None = None) -> T:
         """Call a plain function on the loop and return its result."""
 
         async def run() -> T:

@@ -14,15 +14,13 @@ from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from functools import cached_property
 from pathlib import Path
-from typing import Any, BinaryIO, TypeVar
+from typing import Any, BinaryIO
 from urllib.parse import parse_qsl
 
 from geo_diloco.errors import BackupError, BlobError
 from geo_diloco.protocol.messages import BlobRef
 from geo_diloco.runtime.storage.disk import atomic_write
 from geo_diloco.runtime.storage.pieces import PART_BYTES, digest_from_index, piece_digests
-
-Result = TypeVar("Result")
 
 
 class BackupUnavailable(BackupError):
@@ -64,7 +62,7 @@ class BackupLocation:
             fs, root = self._target
             fs.invalidate_cache()  # other peers write here too
             yield fs, posixpath.join(root, name) if name else root
-        except (BackupError, BlobError):
+        except BackupError, BlobError:
             raise
         except Exception as exc:  # fsspec's backends have no common error type
             raise BackupUnavailable(
@@ -133,7 +131,7 @@ class BackupLocation:
             raise BlobError(f"blob {ref.digest[:12]} in {folder} does not match its digest")
 
 
-def in_thread(function: Callable[[], Result]) -> Future[Result]:
+def in_thread[Result](function: Callable[[], Result]) -> Future[Result]:
     """Run a function on a daemon thread. A request that hung in an executor would keep the process from exiting."""
     future: Future[Result] = Future()
     future.set_running_or_notify_cancel()
@@ -148,7 +146,7 @@ def in_thread(function: Callable[[], Result]) -> Future[Result]:
     return future
 
 
-async def off_loop(function: Callable[[], Result]) -> Result:
+async def off_loop[Result](function: Callable[[], Result]) -> Result:
     """Await a function that runs as with `in_thread`."""
     return await asyncio.wrap_future(in_thread(function))
 

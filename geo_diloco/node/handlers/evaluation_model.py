@@ -10,7 +10,6 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, nullcontext
 from functools import partial
-from typing import TypeVar
 
 import torch
 from torch import Tensor, nn
@@ -37,7 +36,6 @@ from geo_diloco.numerics.fragments import gather, scatter_
 from geo_diloco.runtime.driver import Driver
 from geo_diloco.system.processes import lower_thread_priority
 
-T = TypeVar("T")
 NICENESS = 10
 MAPPED_BYTES_MIN = 64 << 20
 """From this size on, a model on the CPU reads its weights from a file, and the end of the run never waits for it."""
@@ -99,7 +97,7 @@ class EvaluationModel:
             self._sequences = sequences
             self.evaluator.read_again()
 
-    async def run(self, function: Callable[..., T], *arguments: object, urgent: bool = True) -> T:
+    async def run[T](self, function: Callable[..., T], *arguments: object, urgent: bool = True) -> T:
         """Call a function on one of the model's threads. Unless it is `urgent`, that has a low priority."""
         pool = self.foreground if urgent else self.background
         return await asyncio.get_running_loop().run_in_executor(pool, function, *arguments)

@@ -10,14 +10,11 @@ from dataclasses import dataclass, field
 from functools import partial
 from os.path import commonprefix
 from statistics import median_high, median_low
-from typing import TypeVar
 
 from geo_diloco.common.general_prompts import GENERAL_QUESTIONS, answered_rightly
 from geo_diloco.manifest import PeerId
 from geo_diloco.protocol.messages import EvaluationRequest
 from geo_diloco.runtime.wire.samples import ExactScore, MeasuredDetails, Sample, SampledAnswers, recites
-
-T = TypeVar("T")
 
 
 @dataclass
@@ -48,7 +45,7 @@ class SentSamples:
     def of(self, peers: Sequence[PeerId]) -> SentSamples:
         """Return the samples of these learners."""
 
-        def chosen(samples: Mapping[PeerId, T]) -> dict[PeerId, T]:
+        def chosen[T](samples: Mapping[PeerId, T]) -> dict[PeerId, T]:
             return {peer: samples[peer] for peer in peers if peer in samples}
 
         return SentSamples(
@@ -114,13 +111,13 @@ def _is_right(prompt: str, answer: str) -> bool:
     return bool(answered_rightly({prompt: answer}))
 
 
-def _columns(rows: Sequence[Sequence[T]]) -> list[list[T]]:
+def _columns[T](rows: Sequence[Sequence[T]]) -> list[list[T]]:
     """Return the rows' values at each place that at least half of them have."""
     length = median_high(map(len, rows))
     return [[row[place] for row in rows if place < len(row)] for place in range(length)]
 
 
-def _median_of_known(values: Sequence[T | None], median: Callable[[list[T]], T]) -> T | None:
+def _median_of_known[T](values: Sequence[T | None], median: Callable[[list[T]], T]) -> T | None:
     known = [each for each in values if each is not None]
     return median(known) if 2 * len(known) >= len(values) else None
 

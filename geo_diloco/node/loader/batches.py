@@ -47,7 +47,7 @@ _UNLEASED = -1
 
 
 class SequenceSource(Protocol):
-    def sequences(self, share: int, epoch: int, cursor: int) -> Generator[tuple[NDArray[Any], int], None, None]:
+    def sequences(self, share: int, epoch: int, cursor: int) -> Generator[tuple[NDArray[Any], int]]:
         """Yield a share's sequences from `cursor` on, each with the cursor after it. May block."""
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 
@@ -99,10 +99,7 @@ class GenerationPlan:
         return str(self.placement.dtype).removeprefix("torch.") + ", 4-bit weights" * self.placement.quantize
 
 
-_Plan = TypeVar("_Plan", TrainingPlan, GenerationPlan)
-
-
-def _first_that_fits(plans: Iterable[_Plan]) -> _Plan:
+def _first_that_fits[Plan: (TrainingPlan, GenerationPlan)](plans: Iterable[Plan]) -> Plan:
     """Return the smallest if none fits. 4 bits change the result and streaming costs time, so those come last."""
     tried = []
     for plan in plans:

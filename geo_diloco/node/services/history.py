@@ -9,7 +9,7 @@ import asyncio
 import heapq
 import math
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from geo_diloco.common.observability import EventLog
 from geo_diloco.common.peer_names import PeerNames
@@ -29,7 +29,6 @@ SITE_ROWS_MAX = 256
 ALL_SITE_ROWS_MAX = 1536
 """Every status carries these rows over the syncer's uplink, at about 45 bytes each."""
 CHANGES_MAX = 128
-Row = TypeVar("Row", bound=tuple[Any, ...])
 
 
 def learning_rate(status: PeerStatus) -> float:
@@ -144,12 +143,12 @@ def _rounded(value: float | None) -> float | None:
     return None if value is None or not math.isfinite(value) else float(f"{value:.5g}")
 
 
-def _with_row(rows: list[Row], row: Row, rows_max: int) -> list[Row]:
+def _with_row[Row: tuple[Any, ...]](rows: list[Row], row: Row, rows_max: int) -> list[Row]:
     """Append a row that starts with the merged tokens. It replaces those that are no earlier, as after a reform."""
     return _thinned([*(each for each in rows if each[0] < row[0]), row], rows_max)
 
 
-def _thinned(rows: list[Row], rows_max: int) -> list[Row]:
+def _thinned[Row: tuple[Any, ...]](rows: list[Row], rows_max: int) -> list[Row]:
     """Drop the rows that lie closest between their neighbours, which keeps the first and the newest."""
     rows = list(rows)
     while len(rows) > rows_max:

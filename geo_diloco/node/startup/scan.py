@@ -84,7 +84,7 @@ class ChunkScanner:
         return ref.digest, ref.size
 
 
-def scan_all(scanner: ChunkScanner, tasks: Sequence[ScanTask], processes: int) -> Generator[Scanned, None, None]:
+def scan_all(scanner: ChunkScanner, tasks: Sequence[ScanTask], processes: int) -> Generator[Scanned]:
     """Yield each task's result, in any order. Closing the generator ends the workers.
 
     This process repeats what a worker leaves undone. So it raises the error of a bad row, and survives a killed worker.

@@ -100,7 +100,8 @@ def split_lloyd(sizes: Floats, sent: Mask, count: Floats) -> Mask:
 
     It is used only to replay merges that revision 1 of the core recorded.
     """
-    low = high = sizes.sum(axis=1) / np.maximum(count, 1)
+    low: NDArray[np.floating] = sizes.sum(axis=1) / np.maximum(count, 1)
+    high = low
     for _ in range(3):
         larger: Mask = sizes > ((low + high) / 2)[:, None]
         low, high = _group_means(sizes, larger, count)

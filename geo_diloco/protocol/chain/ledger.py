@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections import deque
 from dataclasses import dataclass, field, fields, replace
 from itertools import groupby, islice
-from typing import Any, TypeVar
+from typing import Any
 
 from geo_diloco.manifest import BranchId, Digest, FragmentId, PeerId, Seq, Term, Version
 from geo_diloco.protocol.amendments import Amended, newest_number, policy_of, with_amendment
@@ -56,7 +56,6 @@ SERIES_MAX = 2048
 """The most rows in each of the ledger's series, `heldout` and `totals`."""
 
 NO_SEQ = Seq(-1)
-Row = TypeVar("Row", bound=tuple[Any, ...])
 
 
 @dataclass(slots=True)
@@ -340,7 +339,7 @@ class Ledger:
         return weighted // max(1, sum(self.num_elements))
 
 
-def _append_thinned(series: list[Row], row: Row) -> None:
+def _append_thinned[Row: tuple[Any, ...]](series: list[Row], row: Row) -> None:
     """Append a row that starts with a seq. A full series keeps its newest rows and an even sample of the others."""
     series.append(row)
     if len(series) <= SERIES_MAX:

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import TypeAlias
 
 from geo_diloco.manifest import BranchId, Digest, FragmentId, MonoMs, PeerId, Seq, Term, Version
 from geo_diloco.protocol.amendments import newest_number
@@ -81,10 +80,10 @@ class SyncerChanged:
     address: str
 
 
-ChainNotice: TypeAlias = (
+type ChainNotice = (
     Step | SyncerChanged | SealFound | SealOpen | SealRoster | ServiceBegan | ServiceEnded | DurableReached
 )
-Outcome: TypeAlias = list["Effect | ChainNotice"]
+type Outcome = list[Effect | ChainNotice]
 
 
 def _root_of(at: SnapshotLoaded) -> Root:

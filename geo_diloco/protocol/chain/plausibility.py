@@ -19,12 +19,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import TypeVar
 
 from geo_diloco.manifest import SyncSpec
 from geo_diloco.protocol.messages import Contribution
-
-T = TypeVar("T", int, float)
 
 PREFIX_LENGTH = 16
 """The number of characters of a peer id that identify the peer in `ContributionChecked.cosines`."""
@@ -123,6 +120,6 @@ def _capped_tokens(claim: Contribution, credit: int | None) -> tuple[int, int]:
     return max(1, min(claim.tokens, credit)), max(1, min(claim.tokens_unmerged, credit))
 
 
-def lower_median(values: Sequence[T]) -> T:
+def lower_median[T: (int, float)](values: Sequence[T]) -> T:
     """Return the median of a non-empty sequence, taking the lower of two middle values."""
     return sorted(values)[(len(values) - 1) // 2]

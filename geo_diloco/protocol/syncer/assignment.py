@@ -11,11 +11,10 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from math import isqrt
 from statistics import median_low
-from typing import TypeAlias
 
 from geo_diloco.manifest import MonoMs, PeerId
 
-ServerId: TypeAlias = PeerId | None
+type ServerId = PeerId | None
 """A collector's peer id, or None for the syncer."""
 
 SERVERS_MAX = 8

@@ -6,8 +6,6 @@ holds the state that can outlive a term: the entry being sealed, and a requested
 
 from __future__ import annotations
 
-from typing import TypeAlias
-
 from geo_diloco.manifest import BootId, MonoMs, PeerId, RunId, RunRules
 from geo_diloco.protocol.ballots import Refuse
 from geo_diloco.protocol.chain.ledger import Ledger
@@ -28,7 +26,7 @@ from geo_diloco.protocol.reasons import Reason, Why
 from geo_diloco.protocol.syncer.entries import TermInfo
 from geo_diloco.protocol.syncer.machine import SyncerMachine
 
-ElectionOrder: TypeAlias = SealFound | SealOpen | SealRoster | ServiceBegan | ServiceEnded | DurableReached
+ElectionOrder = SealFound | SealOpen | SealRoster | ServiceBegan | ServiceEnded | DurableReached
 """An instruction from the election to the syncer."""
 
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import Iterable
-from typing import TypeVar
 from urllib.parse import urlsplit
 
 from geo_diloco.errors import RemoteProtocolError, TransferError
@@ -27,8 +26,6 @@ from geo_diloco.runtime.wire.identity import Identity, verify
 
 REQUEST_S = 15.0
 RESPONSE_BYTES_MAX = 1 << 20
-
-R = TypeVar("R", bound=BootstrapResponse)
 
 
 async def fetch_info(session: Session, url: str) -> BootstrapDescription:
@@ -79,7 +76,9 @@ def merge_records(found: Iterable[LookupResult], run: RunId) -> list[PeerRecord]
     return current_records(newest.values(), run)
 
 
-async def _request(session: Session, method: str, url: str, path: str, model: type[R], body: str | None = None) -> R:
+async def _request[R: BootstrapResponse](
+    session: Session, method: str, url: str, path: str, model: type[R], body: str | None = None
+) -> R:
     try:
         async with (
             translate_http_errors(url),

@@ -17,12 +17,9 @@ import time
 from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Any, Generic, Protocol, TypeVar, cast
+from typing import Any, Protocol, cast
 
 from geo_diloco.system import raise_file_limit
-
-K = TypeVar("K")
-V = TypeVar("V")
 
 CLIENTS_MAX = 16_384
 CONNECTIONS_MAX = 4096
@@ -236,7 +233,7 @@ class RateLimit:
             await asyncio.sleep(wait_s)
 
 
-class ClientTable(Generic[K, V]):
+class ClientTable[K, V]:
     """Holds the state of the `CLIENTS_MAX` most recently seen clients. A busy client is never evicted."""
 
     def __init__(self, is_busy: Callable[[V], bool] = lambda state: False) -> None:

@@ -6,7 +6,6 @@ import asyncio
 import ipaddress
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import TypeVar
 
 from geo_diloco.common.proxies import ConnectError, ProxyTargetError
 from geo_diloco.errors import RemoteProtocolError
@@ -27,7 +26,6 @@ ANSWER_S = ACCEPT_S + 1.5
 """How long to wait for a relay's answer. It is longer than the relay waits for a server."""
 UNSENT_BYTES_MAX = 256 << 10
 
-M = TypeVar("M", bound=RelayMessage)
 
 _REFUSALS: dict[RefusalCode, tuple[str, str]] = {
     "off": ("does not relay", "start that bootstrap with --relay"),
@@ -98,7 +96,7 @@ class RelayChannel(asyncio.Protocol):
         line, _, self._buffer = self._buffer.partition(b"\n")
         return parse_line(bytes(line))
 
-    async def answer(self, *kinds: type[M]) -> M:
+    async def answer[M: RelayMessage](self, *kinds: type[M]) -> M:
         """Receive the relay's next message, which must be of one of these kinds. Raises RelayRefusedError too."""
         message = await self.receive()
         if isinstance(message, RelayRefusal):

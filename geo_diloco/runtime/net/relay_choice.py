@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable, Coroutine, Iterable, Sequence
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from geo_diloco.common.relay_address import RELAYS_MAX
 from geo_diloco.common.tables import put_newest
@@ -26,8 +26,6 @@ COMPARE_EVERY_S = 300.0
 """How often all of a server's relays are tried at once, so that a nearer one is used again after its return."""
 AFTER_REFUSAL_S = 4.0
 """How long other relays get once one of the server's own has said that it is not there."""
-
-T = TypeVar("T")
 
 
 class _Choice(NamedTuple):
@@ -74,7 +72,7 @@ class KnownRelays:
         """Stop preferring a relay that has fallen silent."""
         self._choices = {route: each for route, each in self._choices.items() if each.endpoint != endpoint}
 
-    async def connect(
+    async def connect[T](
         self, address: str, attempt: Callable[[str], Coroutine[Any, Any, T]], discard: Callable[[T], None]
     ) -> T:
         """Return the result of the first relay at which `attempt` succeeds, or raise the most telling failure.
@@ -109,7 +107,7 @@ class KnownRelays:
         return result
 
 
-class _Race(Generic[T]):
+class _Race[T]:
     """Attempts at several relays, of which one may win."""
 
     def __init__(self, attempt: Callable[[str], Coroutine[Any, Any, T]], discard: Callable[[T], None]) -> None:

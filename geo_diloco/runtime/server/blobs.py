@@ -10,7 +10,7 @@ import asyncio
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import aclosing, contextmanager
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from aiohttp import web
 
@@ -63,7 +63,6 @@ _CONTENT_RANGE = re.compile(r"bytes ([0-9]{1,8})-([0-9]{1,8})/([0-9]{1,8})")
 _RANGE = re.compile(r"bytes=([0-9]{1,8})-([0-9]{0,8})")
 
 
-T = TypeVar("T")
 _Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 _BlobHandler = Callable[[web.Request, BlobRef, BlobStore], Awaitable[web.StreamResponse]]
 
@@ -166,7 +165,7 @@ class BlobRoutes:
             return request.method == "PUT"
         return self._expected(request) == ref and not self._port.must_sync(ref.digest)
 
-    async def _read(self, function: Callable[..., T], *args: object) -> T:
+    async def _read[T](self, function: Callable[..., T], *args: object) -> T:
         async with self._reads:
             return await asyncio.to_thread(function, *args)
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, TypeVar
+from typing import Annotated
 
 from pydantic import BaseModel, Field
 
@@ -36,10 +36,7 @@ class PlaceList(BaseModel, frozen=True):
     """The peers that have used each limited invite, by its key."""
 
 
-_Body = TypeVar("_Body", PlaceAnswer, PlaceList)
-
-
-def parse_places(kind: type[_Body], body: bytes) -> _Body:
+def parse_places[Body: (PlaceAnswer, PlaceList)](kind: type[Body], body: bytes) -> Body:
     """Parse a peer's bytes. Raises RemoteProtocolError."""
     try:
         return kind.model_validate_json(body)

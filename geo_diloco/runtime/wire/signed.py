@@ -17,7 +17,7 @@ import typing
 import zlib
 from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass
-from typing import Annotated, Any, Literal, NewType, TypeVar, cast
+from typing import Annotated, Any, Literal, NewType, cast
 
 from blake3 import blake3
 from pydantic import Field, TypeAdapter, ValidationError
@@ -33,7 +33,6 @@ from geo_diloco.protocol.messages import Amendment, Entry, Envelope, Open, Refor
 from geo_diloco.protocol.reasons import Text
 from geo_diloco.runtime.wire.identity import Identity, verify
 
-T = TypeVar("T")
 Purpose = Literal["entry", "snapshot", "envelope", "order", "amendment", "base", "former"]
 
 MESSAGE_BYTES_MAX = 1 << 20
@@ -297,7 +296,7 @@ def _signed_bytes(purpose: Purpose, body: bytes) -> bytes:
     return f"geo-diloco {purpose} {FORMAT_VERSION}\n".encode() + body
 
 
-def _seal(adapter: TypeAdapter[T], value: T, identity: Identity, purpose: Purpose) -> Signed:
+def _seal[T](adapter: TypeAdapter[T], value: T, identity: Identity, purpose: Purpose) -> Signed:
     value = with_text(value)
     try:
         _check(value)
@@ -333,7 +332,7 @@ def _fields_to_search(kind: Any) -> tuple[dataclasses.Field[Any], ...]:
     return tuple(each for each in specs if is_omitted(each, each.default) or contains(hints[each.name]))
 
 
-def _open(adapter: TypeAdapter[T], signed: Signed, purpose: Purpose) -> T:
+def _open[T](adapter: TypeAdapter[T], signed: Signed, purpose: Purpose) -> T:
     if signed.purpose != purpose:
         raise RemoteProtocolError(f"expected a signed {purpose}, got a signed {signed.purpose}", peer=signed.signer)
     if len(signed.body) > _BYTES_MAX[purpose]:
@@ -351,7 +350,7 @@ def _open(adapter: TypeAdapter[T], signed: Signed, purpose: Purpose) -> T:
     return value
 
 
-def _parse(adapter: TypeAdapter[T], text: str | bytes, *, what: str, peer: str) -> T:
+def _parse[T](adapter: TypeAdapter[T], text: str | bytes, *, what: str, peer: str) -> T:
     try:
         return adapter.validate_json(text, strict=True, extra="forbid")
     except ValidationError as exc:

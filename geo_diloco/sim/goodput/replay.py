@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from statistics import median, quantiles
-from typing import Literal, TypeVar, get_args
+from typing import Literal, get_args
 
 from geo_diloco.errors import TapeError
 from geo_diloco.manifest import PeerId
@@ -21,8 +21,7 @@ from geo_diloco.sim.goodput.fleet import HANDLER_TIMES
 from geo_diloco.sim.protocol.plans import HandlerTimes
 from geo_diloco.tape import TapeBoot, replay_boot
 
-T = TypeVar("T")
-Dated = list[tuple[int, T]]
+type Dated[T] = list[tuple[int, T]]
 """A list of (time in milliseconds, value) pairs."""
 SAMPLES_MIN = 5
 """Minimum number of samples for a statistic."""
@@ -52,7 +51,7 @@ class ReplayedRounds:
     def between(self, begin: float, end: float) -> ReplayedRounds:
         """Return the samples from `begin` to `end`, inclusive."""
 
-        def inside(dated: Dated[T]) -> Dated[T]:
+        def inside[T](dated: Dated[T]) -> Dated[T]:
             return [each for each in dated if begin <= each[0] <= end]
 
         return ReplayedRounds(

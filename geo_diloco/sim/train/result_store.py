@@ -102,7 +102,7 @@ def _read(line: bytes) -> tuple[str, ArmResult] | None:
     """Parse a line into a key and a result. Return None if it is truncated or has the wrong fields."""
     try:
         values = json.loads(line)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
     if not isinstance(values, dict) or not isinstance(key := values.pop("key", None), str):
         return None
@@ -114,9 +114,10 @@ def _read(line: bytes) -> tuple[str, ArmResult] | None:
     kinds = {field.name: str(field.type) for field in fields(ArmResult)}
     if not all(_has_type(values[name], kind) for name, kind in kinds.items()):
         return None
-    curve = tuple((tokens, ms, loss) for tokens, ms, loss in values["curve"])
-    tuples = {name: tuple(values[name]) for name in ("curve_accuracy", "rejected", "excluded")}
-    return key, ArmResult(**values | tuples | {"curve": curve})
+    values["curve"] = tuple((tokens, ms, loss) for tokens, ms, loss in values["curve"])
+    for name in ("curve_accuracy", "rejected", "excluded"):
+        values[name] = tuple(values[name])
+    return key, ArmResult(**values)
 
 
 def _has_type(value: Any, kind: str) -> bool:

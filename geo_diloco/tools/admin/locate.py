@@ -13,7 +13,7 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from functools import partial, reduce
 from operator import or_
-from typing import Any, TypeVar
+from typing import Any
 
 from geo_diloco.common.peer_names import PeerNames
 from geo_diloco.common.retry import cancel_all
@@ -36,7 +36,6 @@ from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.runtime.wire.status import RunStatus, SyncerInfo
 from geo_diloco.runtime.wire.urls import address_from_url, pinned
 
-T = TypeVar("T")
 SILENT_S = 20.0
 """How long an address is skipped after a timeout."""
 
@@ -100,7 +99,7 @@ class PeerFinder:
         """Parse a peer's status. A subclass may raise RemoteProtocolError to skip the peer."""
         return RunStatus.parse(raw)
 
-    async def ask(self, url: str, accept: Callable[[LocatedPeer], Awaitable[T | None]]) -> T | None:
+    async def ask[T](self, url: str, accept: Callable[[LocatedPeer], Awaitable[T | None]]) -> T | None:
         """Query one peer and return the result of `accept`. If either fails, set `why_not` and return None."""
         if time.monotonic() < self._silent_until.get(url, 0.0):
             return None
@@ -108,7 +107,7 @@ class PeerFinder:
             self._query(url, accept), self.request_s(self._timeout_s), partial(self._record_failure, url)
         )
 
-    async def _query(self, url: str, accept: Callable[[LocatedPeer], Awaitable[T | None]]) -> T | None:
+    async def _query[T](self, url: str, accept: Callable[[LocatedPeer], Awaitable[T | None]]) -> T | None:
         if url not in self._has_manifest:
             self.manifest_bytes = await fetch_manifest(self.session, url, self.invite.run)
             self._has_manifest.add(url)
@@ -130,7 +129,7 @@ class PeerFinder:
             self._refusal = self.why_not
         self._failures[address_from_url(url)] = self.why_not
 
-    async def first(self, accept: Callable[[LocatedPeer], Awaitable[T | None]]) -> T | None:
+    async def first[T](self, accept: Callable[[LocatedPeer], Awaitable[T | None]]) -> T | None:
         """Query all addresses concurrently, also those learned meanwhile, until `accept` returns a value."""
         return await first_answer(self._urls, lambda url: self.ask(url, accept))
 

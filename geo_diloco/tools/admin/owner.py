@@ -17,7 +17,7 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 from geo_diloco.config import checked_contacts, manifest_from_bytes
 from geo_diloco.errors import (
@@ -62,7 +62,6 @@ from geo_diloco.runtime.wire.status import ElectionInfo, RunStatus
 from geo_diloco.runtime.wire.urls import address_from_url, url_from_address
 from geo_diloco.tools.admin.locate import LocatedPeer, PeerFinder
 
-T = TypeVar("T")
 FIND_S = 30.0
 ANSWER_S = 5.0
 VERIFY_S = 10.0
@@ -109,7 +108,7 @@ def running_status(folder: RunDir, run: RunId) -> RunStatus | None:
         return asyncio.run(fetch(url))
     except NoTlsError as exc:
         raise outdated_server_error(folder.root) from exc
-    except (TransferError, RemoteProtocolError):
+    except TransferError, RemoteProtocolError:
         return None
 
 
@@ -302,7 +301,7 @@ class VerifyingFinder(PeerFinder):
             self._why_no_tls = "" if self.manifest_bytes else str(error)
             self._is_local_without_tls |= url == self._run.local_url
 
-    async def first(self, accept: Callable[[LocatedPeer], Awaitable[T | None]]) -> T | None:
+    async def first[T](self, accept: Callable[[LocatedPeer], Awaitable[T | None]]) -> T | None:
         """Query all addresses. Raises RefusedError if the folder's own peer is too old to be reached."""
         found = await super().first(accept)
         folder = self._run.folder

@@ -214,7 +214,8 @@ def _changed(trained: RowSpec, stated: dict[str, Any]) -> RowSpec:
         return replace(usual, guessed=False, **stated)
     field = _ONE_FIELD.fullmatch(stated.get("answer", ""))
     if field and trained.prompt_field is not None and "prompt" not in stated:  # keeps the context and the options
-        return replace(trained, guessed=False, answer_field=field[1], **stated | {"answer": None})
+        others = {key: value for key, value in stated.items() if key != "answer"}
+        return replace(trained, guessed=False, answer_field=field[1], answer=None, **others)
     if {"prompt", "answer"} <= stated.keys():
         return RowSpec(**{"system": trained.system, **stated})
     if trained.prompt is None and not stated.keys().isdisjoint(("prompt", "answer")):

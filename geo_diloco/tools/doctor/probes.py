@@ -12,7 +12,7 @@ import time
 from collections.abc import Awaitable, Callable, Coroutine
 from concurrent.futures import Future
 from dataclasses import dataclass
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 from geo_diloco.common.proxies import ProxyError, ProxyTargetError, proxy_for
 from geo_diloco.config import split_announce
@@ -26,7 +26,6 @@ from geo_diloco.runtime.wire.urls import url_from_host
 from geo_diloco.system import network
 from geo_diloco.tools.doctor.report import CheckResult, finding, passed, skipped
 
-T = TypeVar("T")
 SKEW_S = 60.0
 _NO_ROUTE = (errno.ENETUNREACH, errno.EHOSTUNREACH, errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT, errno.EPERM, errno.EACCES)
 
@@ -110,14 +109,14 @@ class Prober:
             self._proxies.add(str(proxy))
         return proxy is not None
 
-    async def request(self, address: str, request: Coroutine[Any, Any, T]) -> T | ProbeFailure:
+    async def request[T](self, address: str, request: Coroutine[Any, Any, T]) -> T | ProbeFailure:
         """Run a request, resolving the name first so that a silent DNS server is not mistaken for a silent host."""
         if not self.is_proxied(address) and not await self.resolve(endpoint_of(address)[0]):
             request.close()
             return ProbeFailure("dns", "the name does not resolve")
         return await self.bounded(request)
 
-    async def bounded(self, request: Awaitable[T], *, extra_s: float = 0.0) -> T | ProbeFailure:
+    async def bounded[T](self, request: Awaitable[T], *, extra_s: float = 0.0) -> T | ProbeFailure:
         try:
             async with asyncio.timeout(self.timeout_s + extra_s):
                 return await request

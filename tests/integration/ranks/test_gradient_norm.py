@@ -51,7 +51,7 @@ def compare_norms():
             assert type(norms[0]) is torch.Tensor, "reading it on one rank must not need the others"
             assert norms[0].item() == pytest.approx(expected, rel=1e-5)
             assert reporting.get_total_counts() == clipping.get_total_counts() == (parallel == "fsdp")
-        assert all(map(torch.equal, model.parameters(), clipped.parameters()))
+        assert all(map(torch.equal, model.parameters(), clipped.parameters(), strict=True))
     dist.destroy_process_group()
 
 

@@ -129,7 +129,7 @@ def test_chat_answers_as_transformers_does(run, tmp_path, source):
         return "".join(each if each.isprintable() or each in "\n\t" else "?" for each in text)
 
     assert chat() == shown("".join(f"{each}\n" for each in tuned))
-    compared = map("you:   {}\nbase:  {}\nmodel: {}\n".format, QUESTIONS, base, tuned)
+    compared = map("you:   {}\nbase:  {}\nmodel: {}\n".format, QUESTIONS, base, tuned, strict=True)
     assert chat("--compare") == shown("".join(compared))
 
 

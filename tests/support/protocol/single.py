@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import TypeVar
 
 from geo_diloco.manifest import (
     WIRE_VERSION,
@@ -72,17 +71,16 @@ from geo_diloco.protocol.peer import PeerMachine
 from geo_diloco.sim.protocol.disk import LAYOUT, RUN, fake_digest
 from tests.support.protocol.chains import ANN, FOUNDER, FOUNDER_BOOT, FOUNDER_SEAT, SYNC, ChainBuilder, participant
 
-T = TypeVar("T")
 BOOT = BootId("1" * 16)
 P0 = FragmentId(0)
 PPM = 1_000_000
 
 
-def only(effects: list[Effect], kind: type[T]) -> list[T]:
+def only[T](effects: list[Effect], kind: type[T]) -> list[T]:
     return [effect for effect in effects if isinstance(effect, kind)]
 
 
-def said(effects: list[Effect], kind: type[T], to: PeerId | None = None) -> list[T]:
+def said[T](effects: list[Effect], kind: type[T], to: PeerId | None = None) -> list[T]:
     """Return the messages of this type that the effects send, optionally only those sent to one peer."""
     sends = [effect for effect in only(effects, Send) if to is None or effect.to == to]
     return [send.message for send in sends if isinstance(send.message, kind)]

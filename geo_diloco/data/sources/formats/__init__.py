@@ -15,7 +15,7 @@ from geo_diloco.data.sources.context import Context
 from geo_diloco.data.sources.files import CorpusRecord, DataFile, Format
 from geo_diloco.data.sources.streams import Opener
 
-Scan = Generator[tuple[int, Callable[[], CorpusRecord]], None, None]
+Scan = Generator[tuple[int, Callable[[], CorpusRecord]]]
 
 
 class Handler(Protocol):

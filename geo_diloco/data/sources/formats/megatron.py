@@ -56,7 +56,7 @@ class MegatronIndex:
             raise FormatError(self._invalid)
         offsets = self._read("<i8", self._offsets_at, low, min(high + 1, self._sequences) - low)
         starts: NDArray[Any] = np.append(offsets // self.dtype.itemsize, self.num_tokens)
-        return starts.take(sequences - low)
+        return np.asarray(starts.take(sequences - low))
 
     def _read(self, dtype: str, table: int, first: int, count: int) -> NDArray[Any]:
         width = np.dtype(dtype).itemsize

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import cache, partial
-from typing import Any, TypeVar
+from typing import Any
 
 from geo_diloco.data.sources import fields
 from geo_diloco.data.sources.context import Context
@@ -20,7 +20,6 @@ from geo_diloco.data.sources.streams import FormatError
 SAMPLE_ROWS = 100
 SAMPLE_BYTES = 4 << 20
 
-_Result = TypeVar("_Result")
 Entries = Iterable[tuple[int, Callable[[], CorpusRecord]]]
 
 
@@ -69,7 +68,7 @@ class RowScan:
         """Return the entries that are known only after the last row: those of a chat log."""
         return [] if self._log is None else _spread(self._log.records(), 0, self._extent)
 
-    def _read(self, position: int, load: Callable[[], Any], convert: Callable[[Any], _Result]) -> _Result:
+    def _read[Result](self, position: int, load: Callable[[], Any], convert: Callable[[Any], Result]) -> Result:
         row = load()
         try:
             return convert(row)

@@ -9,7 +9,7 @@ import socket
 import threading
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
-from typing import IO, Any, TypeVar
+from typing import IO, Any
 
 import aiohttp
 from fsspec.asyn import get_loop
@@ -20,7 +20,6 @@ from geo_diloco.data.sources.stores import check_size
 from geo_diloco.data.sources.stores.retries import RateLimited, Retries, check_transient
 from geo_diloco.errors import ConsentError
 
-_T = TypeVar("_T")
 _TIMEOUT = aiohttp.ClientTimeout(total=None, sock_connect=20, sock_read=60)
 _WINDOW_MIN, _WINDOW_MAX = 1 << 16, 1 << 23
 _PAGE_BYTES_MAX = 1 << 25
@@ -112,8 +111,8 @@ class Client:
         self._response: aiohttp.ClientResponse | None = None
         self._guard: _GuardedConnector | None = None
 
-    def _run(self, call: Callable[[], Awaitable[_T]]) -> _T:
-        async def run() -> _T:
+    def _run[T](self, call: Callable[[], Awaitable[T]]) -> T:
+        async def run() -> T:
             return await call()
 
         try:
@@ -168,7 +167,7 @@ class Client:
                     return response
             except RateLimited:
                 raise
-            except (OSError, ConsentError):  # stores report an expired link in many ways
+            except OSError, ConsentError:  # stores report an expired link in many ways
                 pass
             self._links.set(url, None)
         response = self.get(url, wanted)

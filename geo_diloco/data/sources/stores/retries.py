@@ -9,13 +9,10 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from datetime import UTC
 from email.utils import parsedate_to_datetime
-from typing import TypeVar
 
 from geo_diloco.common.observability import EventLog, stderr_log
 from geo_diloco.common.retry import Backoff
 
-_S = TypeVar("_S")
-_T = TypeVar("_T")
 RETRY_DELAYS_S = (0.2, 1.0)
 """The waits before each retry after a failed connection or a server error."""
 WAIT_MIN_S, WAIT_MAX_S = 1.0, 300.0
@@ -70,7 +67,7 @@ class Retries:
         self._is_cancelled = is_cancelled
         self._is_unwinding = False
 
-    def call(self, function: Callable[[], _T]) -> _T:
+    def call[T](self, function: Callable[[], T]) -> T:
         """Call `function` until it raises no ConnectionError, or raise the last one."""
         delays, backoff, left_s = iter(RETRY_DELAYS_S), Backoff(WAIT_MIN_S, WAIT_MAX_S, jitter=0), TOTAL_WAIT_MAX_S
         while True:
@@ -89,7 +86,7 @@ class Retries:
                 if (delay_s := next(delays, None)) is None or not self._wait(delay_s):
                     raise
 
-    def map(self, function: Callable[[_S], _T], items: Iterable[_S]) -> list[_T]:
+    def map[S, T](self, function: Callable[[S], T], items: Iterable[S]) -> list[T]:
         """Apply `function` on several threads. An error or a signal ends the waits of the other threads."""
         try:
             with ThreadPoolExecutor(_THREADS) as pool:

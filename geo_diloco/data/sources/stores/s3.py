@@ -15,7 +15,7 @@ import re
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
 from functools import cached_property
-from typing import IO, Any, TypeVar
+from typing import IO, Any
 from urllib.parse import parse_qsl, quote, urlencode
 from xml.etree import ElementTree
 
@@ -26,7 +26,6 @@ from geo_diloco.data.sources.stores import Store, check_size, depth_of, matching
 from geo_diloco.data.sources.stores.client import Client, RemoteFile, ResolvedLinks, open_url
 from geo_diloco.data.sources.stores.retries import RateLimited, Retries
 
-_T = TypeVar("_T")
 _REGION = re.compile(r"[\w-]*")
 _SOURCE = re.compile(r"(?i:s3)://(\w[\w.-]*)(?:/(.*?))?(?:\?((?:endpoint_override|region|scheme)=.*))?")
 _CREDENTIAL_VARIABLES = ("AWS_ACCESS_KEY_ID", "AWS_PROFILE", "AWS_WEB_IDENTITY_TOKEN_FILE")
@@ -128,10 +127,10 @@ class S3Store(Store):
         self._region = region
         vars(self).pop("_filesystem", None)
 
-    def _call_signed(self, function: Callable[[Any], _T]) -> _T:
+    def _call_signed[T](self, function: Callable[[Any], T]) -> T:
         """Call `function` with pyarrow's file system. If it fails, try again in the region that the server names."""
 
-        def attempt() -> _T:
+        def attempt() -> T:
             with _classified():
                 return function(self._filesystem)
 
@@ -139,7 +138,7 @@ class S3Store(Store):
             region = self._filesystem.region
         try:
             return self._retries.call(attempt)
-        except (ConnectionError, FileNotFoundError):
+        except ConnectionError, FileNotFoundError:
             raise
         except OSError:
             with closing(self._client(self._bucket_url)) as client:
