@@ -6,8 +6,6 @@ import json
 import os
 import subprocess
 import sys
-from collections.abc import Iterator
-from multiprocessing import resource_tracker
 from pathlib import Path
 from typing import Any
 
@@ -15,13 +13,6 @@ import psutil
 import pytest
 
 from benchmarks.study import plan, run, tasks
-
-
-@pytest.fixture(autouse=True)
-def stop_resource_tracker() -> Iterator[None]:
-    yield
-    # Spawning a worker starts this helper process, which would otherwise outlive the test.
-    resource_tracker._resource_tracker._stop()  # type: ignore[attr-defined]
 
 
 def task(label: str, call: Any, *args: Any) -> Any:

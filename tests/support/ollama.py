@@ -4,12 +4,12 @@ import json
 import os
 import shutil
 import subprocess
-import urllib.request
 from contextlib import contextmanager, suppress
 
 import pytest
 
 from tests.support.ports import free_port
+from tests.support.urls import open_url
 from tests.support.waiting import LIMIT_S, wait_until
 
 
@@ -35,8 +35,7 @@ class Ollama:
         return self.chat(name, messages, tools, _debug_render_only=True)["_debug_info"]["rendered_template"]
 
     def _ask(self, route, data=None):
-        opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-        with opener.open(f"http://{self._address}/api/{route}", data, LIMIT_S) as response:
+        with open_url(f"http://{self._address}/api/{route}", data, LIMIT_S) as response:
             return json.load(response)
 
 

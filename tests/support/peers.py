@@ -3,13 +3,13 @@
 import json
 import os
 import signal
-import urllib.request
 from contextlib import suppress
 
 import psutil
 
 from geo_diloco.demo.processes import Children
 from tests.support.forks import FORK_CHILDREN, PYTHON, REPOSITORY, start_of
+from tests.support.urls import open_url
 from tests.support.waiting import LIMIT_S, wait_until
 
 
@@ -135,7 +135,7 @@ class Peers:
         if name not in self.processes or not self.port(name):
             return {}
         try:
-            with urllib.request.urlopen(f"http://127.0.0.1:{self.port(name)}/v1/status", timeout=60) as answer:
+            with open_url(f"http://127.0.0.1:{self.port(name)}/v1/status") as answer:
                 return json.load(answer)
         except OSError:
             return {}

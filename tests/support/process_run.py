@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import subprocess
-import urllib.request
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -23,6 +22,7 @@ from tests.support.forks import PYTHON
 from tests.support.peers import Peers
 from tests.support.ports import free_port
 from tests.support.tiny_language import TINY_MODEL
+from tests.support.urls import open_url
 from tests.support.waiting import LIMIT_S, wait_until
 
 
@@ -88,7 +88,7 @@ class Run:
 
     def status(self) -> dict[str, Any]:
         try:
-            with urllib.request.urlopen(f"http://{self._ready['http']}/v1/status", timeout=60) as answer:
+            with open_url(f"http://{self._ready['http']}/v1/status") as answer:
                 found: dict[str, Any] = json.load(answer)
                 return found
         except OSError:

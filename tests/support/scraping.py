@@ -10,7 +10,6 @@ from contextlib import contextmanager
 from pathlib import Path
 from urllib.error import URLError
 from urllib.parse import urlencode, urlsplit
-from urllib.request import ProxyHandler, build_opener
 
 import pytest
 import yaml
@@ -19,6 +18,7 @@ from prometheus_client.samples import Sample
 
 from tests.support.ports import free_port
 from tests.support.torchrun import REPOSITORY
+from tests.support.urls import open_url
 
 KIT = REPOSITORY / "bootstrap/monitoring"
 needs_prometheus = pytest.mark.skipif(
@@ -29,7 +29,7 @@ needs_prometheus = pytest.mark.skipif(
 def fetch(url: str) -> str:
     """Return the body, or an empty string if the server is not ready."""
     try:
-        with build_opener(ProxyHandler({})).open(url, timeout=30) as response:
+        with open_url(url, timeout=30) as response:
             return response.read().decode()
     except URLError:
         return ""

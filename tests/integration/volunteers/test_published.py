@@ -3,7 +3,6 @@
 import json
 import shutil
 import signal
-import urllib.request
 from contextlib import contextmanager, suppress
 
 import pytest
@@ -13,6 +12,7 @@ from geo_diloco.runtime.wire.invite import Invite
 from tests.fixtures.generate import MANIFEST
 from tests.support.peers import Peers
 from tests.support.ports import free_port
+from tests.support.urls import open_url
 from tests.support.waiting import LEASE_S
 from tests.support.without_dht import without_dht  # noqa: F401
 
@@ -43,7 +43,7 @@ class PublishedRun(Peers):
         self.info = self.wait_printed("founder")
 
     def page(self):
-        with suppress(OSError), urllib.request.urlopen(f"{self.url}/run.json", timeout=60) as answer:
+        with suppress(OSError), open_url(f"{self.url}/run.json") as answer:
             return json.load(answer)
         return {}
 
@@ -80,7 +80,7 @@ def test_a_public_run_outlives_its_bucket_a_damaged_file_and_its_founder(tmp_pat
         run.open()
         invite = run.wait(run.page, "the page")["invite"]
         assert not (Invite.parse(invite).token or Invite.parse(invite).secret)
-        with urllib.request.urlopen(f"{run.url}/index.html") as answer:
+        with open_url(f"{run.url}/index.html") as answer:
             assert answer.headers["Content-Type"].startswith("text/html")
         standby = "--no-train", "--announce", "127.0.0.1", "--port", 0, "--run-dir", tmp_path / "standby"
         run.start("standby", "join", run.info["invite"], *standby, "--publish", run.location)
