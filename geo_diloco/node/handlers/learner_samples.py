@@ -8,7 +8,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from os.path import commonprefix
 from statistics import median_high, median_low
 
 from geo_diloco.common.general_prompts import GENERAL_QUESTIONS, answered_rightly
@@ -126,7 +125,13 @@ def _typical_text(texts: Sequence[str]) -> str:
     """Return the commonest text, or else the one that begins most like the others, as those of two devices do."""
 
     def support(text: str) -> tuple[int, int]:
-        shared = sum(len(commonprefix([text, other])) for other in texts if other != text)  # noqa: RUF071
+        shared = sum(_common_length(text, other) for other in texts if other != text)
         return texts.count(text), shared
 
     return max(texts, key=support)
+
+
+def _common_length(first: str, second: str) -> int:
+    """Return the length of the beginning that two texts share."""
+    shorter = min(len(first), len(second))
+    return next((place for place in range(shorter) if first[place] != second[place]), shorter)

@@ -124,6 +124,7 @@ def test_a_disk_that_knows_no_locks_is_not_called_in_use(tmp_path: Path, monkeyp
         hold(tmp_path)
 
 
+@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")  # the child takes no lock
 def test_a_fork_of_a_peer_that_is_gone_does_not_stand_for_it(tmp_path: Path) -> None:
     presence, (told, tell), (began, begin) = IdentityLock(PEER, tmp_path), os.pipe(), os.pipe()
     child = os.fork()

@@ -91,6 +91,7 @@ def test_unusable_gpu_is_explained(cuda, monkeypatch, tmp_path, version, reason)
 def test_the_command_suits_the_card_and_driver(cuda, monkeypatch, installed, capability, driver, advice, tag) -> None:
     monkeypatch.setattr(gpus, "_query_gpu", {"name,driver_version": f"GPU, {driver}", "compute_cap": capability}.get)
     monkeypatch.setattr(torch, "__version__", f"{torch_builds.TORCH_VERSION}+{installed}")
+    monkeypatch.setattr(platform, "python_version", lambda: f"{torch_builds.PYTHON_VERSION}.0")
     warning = device_warning("auto", CPU)
     assert advice in warning
     if tag is None:
