@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from contextvars import copy_context
 from dataclasses import dataclass
+from itertools import islice
 from pathlib import Path
+from typing import NamedTuple
 
 from geo_diloco.errors import TapeError
+from geo_diloco.manifest.arithmetic import COMPENSATES
 from geo_diloco.protocol.effects import Effect
 from geo_diloco.protocol.peer import PeerMachine
 from geo_diloco.tape.record import TapeBoot, TapeEvent, read_tape
@@ -33,6 +37,12 @@ class ReplayResult:
     """Events after a gap in their process. Only their format and checksums were verified."""
 
 
+class _Compared(NamedTuple):
+    record: TapeEvent
+    effects: list[Effect]
+    difference: str | None
+
+
 Watch = Callable[[TapeBoot, TapeEvent, Sequence[Effect]], str | None]
 """A callback for each record and its effects, in order. It ends the replay by returning a description of a mismatch."""
 
@@ -49,10 +59,10 @@ def replay(path: Path, *, watch: Watch | None = None) -> ReplayResult:
                 return result
             continue
         result.num_boots += 1
-        for record, effects in replay_boot(part):
+        for record, effects, difference in _compare_boot(part):
             result.num_events += 1
             result.num_effects += len(effects)
-            difference = _checksum_error(record) or _difference(part, record, effects)
+            difference = _checksum_error(record) or difference
             if difference is None and watch is not None:
                 difference = watch(part, record, effects)
             if difference is not None:
@@ -61,6 +71,31 @@ def replay(path: Path, *, watch: Watch | None = None) -> ReplayResult:
     if not result.num_boots and not result.gaps:
         raise TapeError(f"{path}: the file contains no tape records")
     return result
+
+
+def _compare_boot(part: TapeBoot) -> Iterator[_Compared]:
+    """Yield each event with its effects and their difference from the tape.
+
+    The last bit of a released peer's sums depended on its Python, which a tape does not name. So the other way of
+    adding is tried at a difference, and it is kept if it reproduces all events so far.
+    """
+    for index, compared in enumerate(_compare(part, compensates=False)):
+        if compared.difference is not None:
+            other = _compare(part, compensates=True)
+            agrees_before = all(each.difference is None for each in islice(other, index))
+            if agrees_before and (again := next(other)).difference is None:
+                yield again
+                yield from other
+                return
+        yield compared
+
+
+def _compare(part: TapeBoot, *, compensates: bool) -> Iterator[_Compared]:
+    context = copy_context()
+    context.run(COMPENSATES.set, compensates)
+    steps = replay_boot(part)
+    while step := context.run(next, steps, None):
+        yield _Compared(*step, _difference(part, *step))
 
 
 def _location(record: TapeEvent) -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import lzma
 import os
 from pathlib import Path
 
@@ -265,6 +266,22 @@ def test_replay_names_the_first_record_that_differs(tmp_path: Path) -> None:
     divergence = tape.replay(path).divergence
     assert divergence is not None
     assert f":{at + 1}: Connected" in divergence
+
+
+def test_the_tape_of_a_release_on_a_newer_python_replays(tmp_path):
+    """It is the beginning of a standby's tape. The standby takes over, and merges with compensated sums."""
+    path = tmp_path / "tape.jsonl"
+    written = lzma.decompress((Path(__file__).parents[2] / "fixtures/da1106c0-python3.14.jsonl.xz").read_bytes())
+    path.write_bytes(written)
+    (part,) = tape.read_tape(path)
+    with_effects = [(each, effects) for each, effects in tape.replay_boot(part) if each.effects]
+    rounded = next(each for each, effects in with_effects if tape.effects_hash(effects) != each.effects)
+    result = tape.replay(path)
+    assert (result.divergence, result.num_events) == (None, len(part.events))
+
+    for changed in (with_effects[0][0], rounded, with_effects[-2][0]):
+        path.write_bytes(written.replace(changed.effects.encode(), b"0" * 16))
+        assert f":{changed.line}: " in tape.replay(path).divergence
 
 
 def test_the_hash_of_effects_depends_on_order_and_content() -> None:
