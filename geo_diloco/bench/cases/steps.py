@@ -24,7 +24,7 @@ BLOCKING_MODULES = frozenset(
 )
 """Modules whose functions and methods may block on the network or disk."""
 BLOCKING_NAMES = frozenset({"time.sleep", "_thread.acquire", "_queue.get"})
-NON_BLOCKING_NAMES = frozenset({"io.text_encoding", "posix.fspath"})
+NON_BLOCKING_NAMES = frozenset({"_io.text_encoding", "posix.fspath"})
 _IS_OWNED = threading.Condition._is_owned.__code__  # type: ignore[attr-defined]
 """A function that acquires a lock without blocking, and is therefore ignored."""
 

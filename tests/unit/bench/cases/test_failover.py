@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import os
 import socket
 import threading
@@ -147,7 +148,7 @@ def test_files_blocking_sockets_sleep_and_waiting_for_a_thread_are_waits(tmp_pat
     with here, there:
         there.send(b"x")
         assert watched(lambda: here.recv(1)) == ["socket.recv"]
-    assert "io.open" in watched(lambda: (tmp_path / "a").write_text("a"))
+    assert "_io.open" in watched(lambda: (tmp_path / "a").write_text("a"))
     descriptor = os.open(tmp_path, os.O_RDONLY)
     assert watched(lambda: os.fsync(descriptor)) == ["posix.fsync"]
     os.close(descriptor)
@@ -161,6 +162,7 @@ def test_computing_and_waking_another_thread_do_not_count_as_blocking() -> None:
         here.setblocking(False)
         assert watched(lambda: here.send(b"\0")) == []
     assert watched(lambda: (time.perf_counter(), os.fspath("a"), threading.Event().set())) == []
+    assert watched(lambda: io.text_encoding("utf-8")) == []
 
 
 def test_calls_outside_the_context_are_not_recorded() -> None:
