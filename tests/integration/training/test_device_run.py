@@ -231,7 +231,10 @@ def test_a_learner_with_one_checkpoint_catches_up_within_its_disk(tmp_path):
 def test_two_gpus_take_two_batches_in_half_precision(tmp_path, monkeypatch, parallel, dtype):
     """They also measure and answer for the founder."""
     monkeypatch.setattr("geo_diloco.learner.evaluation.cost.LARGE_PARAMETERS", 0)
-    base, manifest = lora_run(tmp_path, stop=StopSpec(commits=24))
+    # The default corpus differs with each Python, and so would the gain of so short a run.
+    text = shutil.copy(REPOSITORY / "LICENSE", tmp_path / "text.txt")
+    data = DataSpec(source=str(text), serve=True, sequence_length=16, batch_size=2)
+    base, manifest = lora_run(tmp_path, data=data, stop=StopSpec(commits=24))
     with geo_diloco.found(manifest, run_dir=tmp_path / "founder") as founder:
         flags = ("--run-dir", tmp_path / "learner", "--parallel", parallel, "--dtype", dtype)
         with Torchrun(*ON_DEVICE, "join", founder.invite, *flags, env={"SIMULATED_DEVICE_COUNT": "2"}) as job:
