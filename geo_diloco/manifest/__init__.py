@@ -16,7 +16,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal, NewType
 
-from geo_diloco.manifest.arithmetic import sum_in_order
+from geo_diloco.manifest.arithmetic import Sum, sum_in_order
 from geo_diloco.manifest.codecs import DEFAULT_CODEC, CodecName, DenseCodecName
 from geo_diloco.manifest.policies import CORE_REVISION as CORE_REVISION
 from geo_diloco.manifest.policies import Policies, policies_of
@@ -741,10 +741,17 @@ class RunRules:
 
     It is not in the manifest, and differs from `CORE_REVISION` only in a replay.
     """
+    compensates_sums: bool = field(default=False, metadata=OPTIONAL, repr=False)
+    """True only in the replay of a release before 0.15.0 that ran on Python 3.12 or newer."""
 
     @property
     def policies(self) -> Policies:
         return policies_of(self.revision)
+
+    @property
+    def add_up(self) -> Sum:
+        """The function with which the core sums floats."""
+        return sum if self.compensates_sums else sum_in_order
 
 
 _NAMES_CODE = frozenset({"auto_map", "trust_remote_code", "attn_implementation", "experts_implementation"})

@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from contextvars import copy_context
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import islice
 from pathlib import Path
 from typing import NamedTuple
 
 from geo_diloco.errors import TapeError
-from geo_diloco.manifest.arithmetic import COMPENSATES
 from geo_diloco.protocol.effects import Effect
 from geo_diloco.protocol.peer import PeerMachine
 from geo_diloco.tape.record import TapeBoot, TapeEvent, read_tape
@@ -91,11 +89,10 @@ def _compare_boot(part: TapeBoot) -> Iterator[_Compared]:
 
 
 def _compare(part: TapeBoot, *, compensates: bool) -> Iterator[_Compared]:
-    context = copy_context()
-    context.run(COMPENSATES.set, compensates)
-    steps = replay_boot(part)
-    while step := context.run(next, steps, None):
-        yield _Compared(*step, _difference(part, *step))
+    rules = replace(part.boot.rules, compensates_sums=compensates)
+    core = replace(part.boot, rules=rules).fresh_core()
+    for record, effects in replay_boot(part, core):
+        yield _Compared(record, effects, _difference(part, record, effects))
 
 
 def _location(record: TapeEvent) -> str:

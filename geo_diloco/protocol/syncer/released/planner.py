@@ -14,7 +14,6 @@ from math import ceil
 from statistics import fmean, median_high, median_low
 
 from geo_diloco.manifest import AdaptiveSpec, MonoMs, PeerId, RunRules
-from geo_diloco.manifest.arithmetic import sum_in_order
 from geo_diloco.protocol.chain.ledger import Ledger
 from geo_diloco.protocol.plan import SAMPLES_MAX, FleetPlan, IntervalLimit, OwnBatch, rules_with_plan
 from geo_diloco.protocol.syncer.membership import AWAY_MS, Member, Membership
@@ -326,7 +325,7 @@ def _fitted(
     if not is_short(rules, num_learners):
         return plan
     if adaptive.batch_size is not None:
-        total_speed = sum_in_order(speeds.values())
+        total_speed = rules.add_up(speeds.values())
         sizes: dict[PeerId, int] = {}
         for peer, speed in speeds.items():
             ideal = max(1.0, adaptive.batch_size * step_share(rules, speed / total_speed))
