@@ -52,9 +52,9 @@ def plain_calls(folder, questions):
         yield json.loads(re.search("<tool_call>(.*)</tool_call>", text)[1])
 
 
-def save_base(folder):
+def save_base(folder, **config):
     """Its weights suit its width. With the smaller default, even a plain loop long ignores the question."""
-    sizes = {"hidden_size": 64, "intermediate_size": 128}
+    sizes = {"hidden_size": 64, "intermediate_size": 128, **config}
     return save_chat_model(folder, published_template("smollm2"), initializer_range=64**-0.5, **sizes)
 
 
@@ -83,7 +83,9 @@ def test_eight_learners_keep_the_tools_through_a_takeover(tmp_path, first):
     journey = Journey.named("takeover-llama_wide-default-full-messages-open-syncer_folder-8")
     journey = replace(journey, data=data, machine=first)
     colours, unseen = split_questions(len(COLOURS))
-    with LongRowsRun(tmp_path, journey, save_base(tmp_path / "base")) as run:
+    # With two heads, even plain averaged replicas often find the question too late.
+    base = save_base(tmp_path / "base", num_attention_heads=8, num_key_value_heads=8)
+    with LongRowsRun(tmp_path, journey, base) as run:
         run.init(list(colours.items()), epochs=45)
         run.open()
         run.train()
