@@ -157,6 +157,11 @@ class FollowerHandler:
         return max(durable, len(self._missing))
 
     @property
+    def is_replacing(self) -> bool:
+        """Whether the core awaits a whole fragment. The outer state has it a moment before the core is told."""
+        return any(self._num_replacements.values())
+
+    @property
     def bytes_behind(self) -> int:
         """The size of the fragments and updates that this peer is waiting for."""
         replaced = +self._num_replacements

@@ -68,7 +68,7 @@ class BacklogGate:
         began = now()
         noted_at = -math.inf
         first_bytes = 0
-        while self._follower.is_fetching_entries or self._sweeps_behind() > 1:
+        while self._follower.is_fetching_entries or self._follower.is_replacing or self._sweeps_behind() > 1:
             is_losing_ground = self._driver.core.is_losing_ground and now() - began >= trial_after_s
             is_trial_due = is_losing_ground and not self._has_had_trial
             if is_trial_due or not self._can_catch_up():

@@ -37,7 +37,9 @@ class Learner:
         self.core.ledger = SimpleNamespace(heads=[None] * NUM_FRAGMENTS)
         self.core.is_losing_ground = False
         self.driver = Driver(self.core, log=EventLog())
-        self.follower = SimpleNamespace(is_fetching_entries=False, num_updates_behind=0, bytes_behind=0)
+        self.follower = SimpleNamespace(
+            is_fetching_entries=False, is_replacing=False, num_updates_behind=0, bytes_behind=0
+        )
         self.control = TrainingControl()
         self.is_connected = True
         self.gate = BacklogGate(self.driver, self.follower, self.control, EventLog(), lambda: self.is_connected)
@@ -67,6 +69,17 @@ def test_a_learner_pauses_from_far_behind_until_it_is_current() -> None:
         assert await it.is_paused_after(2 * GRACE_S, sweeps_behind=FAR)
         assert await it.is_paused_after(GRACE_S, sweeps_behind=2)
         assert not await it.is_paused_after(GRACE_S, sweeps_behind=1)
+
+    with_learner(talk)
+
+
+def test_a_learner_waits_until_the_core_has_a_downloaded_fragment() -> None:
+    async def talk(it: Learner) -> None:
+        assert await it.is_paused_after(2 * GRACE_S, sweeps_behind=FAR)
+        it.follower.is_replacing = True
+        assert await it.is_paused_after(GRACE_S, sweeps_behind=0)
+        it.follower.is_replacing = False
+        assert not await it.is_paused_after(GRACE_S, sweeps_behind=0)
 
     with_learner(talk)
 
