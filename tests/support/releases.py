@@ -19,6 +19,8 @@ RELEASE_013 = "da1106c0"
 """0.13.0, the first release with trusted members."""
 RELEASE_014 = "43c5393c"
 """0.14.0, the first release with kept snapshots, cooldowns and several relays."""
+RELEASE_015 = "3b72225a"
+"""0.15.0, the first release with credit, places and masked documents."""
 
 
 def released_code(commit):
