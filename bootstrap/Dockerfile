@@ -1,5 +1,5 @@
 # Build from the root of a checkout: docker build -f bootstrap/Dockerfile --build-arg TORCH_INDEX=URL -t geo-diloco .
-FROM python:3.14-slim-bookworm
+FROM python:3.15-slim-bookworm
 
 ARG EXTRAS
 ARG TORCH_INDEX

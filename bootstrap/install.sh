@@ -1,13 +1,13 @@
 #!/bin/sh
 # Install or upgrade this checkout as /usr/local/bin/geo-diloco, with the CPU build of torch.
 #
-#   PYTHON       Interpreter of Python 3.14. Default: python3.14.
+#   PYTHON       Interpreter of Python 3.15. Default: python3.15.
 #   TORCH_INDEX  URL of PyTorch's CPU index. Not needed if pip already has or finds that build.
 #   EXTRAS       Optional dependencies, such as s3.
 set -eu
 umask 022
 
-python=${PYTHON:-python3.14}
+python=${PYTHON:-python3.15}
 venv=/usr/local/lib/geo-diloco
 
 fail() {
@@ -16,11 +16,11 @@ fail() {
 }
 
 is_suitable() {
-    "$1" -c 'import ensurepip, sys; sys.exit(sys.version_info[:2] != (3, 14))' 2>/dev/null
+    "$1" -c 'import ensurepip, sys; sys.exit(sys.version_info[:2] != (3, 15))' 2>/dev/null
 }
 
 [ "$(id -u)" = 0 ] || fail "installing to $venv needs root; run this script with sudo"
-is_suitable "$python" || fail "$python is not Python 3.14 with venv; install python3.14-venv or set PYTHON"
+is_suitable "$python" || fail "$python is not Python 3.15 with venv; install python3.15-venv or set PYTHON"
 case $("$python" -c 'import os, sys; print(os.path.realpath(sys.executable))') in
 /home/* | /root/*) fail "$python is in a home folder, which the services cannot read; set PYTHON to one under /usr" ;;
 esac

@@ -1,6 +1,6 @@
 # A learner with a GPU. See docs/guides/clusters.md.
 # Build from the root of a checkout: docker build -f examples/rented/Dockerfile -t geo-diloco-learner .
-FROM python:3.14-slim-bookworm
+FROM python:3.15-slim-bookworm
 
 # The default build of torch brings its own CUDA libraries. TORCH_INDEX names the index of another build.
 # Only that index has the build's own dependencies. The second install names the build, so that pip cannot replace it.

@@ -25,7 +25,7 @@ setup: |
   set -e
   export PATH="$PATH:$HOME/.local/bin" # where SkyPilot installs uv
   sudo install -d -o "$(id -u)" "$FOLDER"
-  uv venv --allow-existing --python 3.14 ~/geo-diloco-venv
+  uv venv --allow-existing --python 3.15 ~/geo-diloco-venv
   uv pip install --python ~/geo-diloco-venv -c constraints.txt .
 
 run: |

@@ -285,8 +285,6 @@ async def child(folder: Path, bootstrap: str, *, skew_s: float = 0) -> AsyncIter
         sys.executable,
         "-W",
         "error",
-        "-W",
-        "ignore:`torch.jit:DeprecationWarning",
         "-c",
         CHILD,
         str(folder),
