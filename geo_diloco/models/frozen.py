@@ -61,7 +61,7 @@ class FrozenLinear(nn.Linear):
 
     def forward(self, input: Tensor) -> Tensor:
         dtype, shape = compute_dtype(input), (self.out_features, self.in_features)
-        output: Tensor = _Product.apply(input.to(dtype), self.weight, getattr(self, "scales", None), shape)  # type: ignore[no-untyped-call]
+        output: Tensor = _Product.apply(input.to(dtype), self.weight, getattr(self, "scales", None), shape)
         return output if self.bias is None else output + self.bias.to(dtype)
 
 

@@ -19,7 +19,7 @@ from geo_diloco.errors import RunDirError
 from geo_diloco.learner.checkpoint.store import WaitForShards, seal_file
 from geo_diloco.learner.checkpoint.tensorfile import TensorSpans
 from geo_diloco.learner.distributed.calls import RankCalls
-from geo_diloco.learner.distributed.group import TIMEOUT
+from geo_diloco.learner.distributed.group import new_gloo_group
 from geo_diloco.learner.distributed.readers import Readers
 
 CHUNK_BYTES = 8 << 20
@@ -72,7 +72,7 @@ class RankFiles:
         """
         self._calls, self._group = calls, calls.group
         self._root, self._own_root = root, own_root
-        self._background: dist.ProcessGroup = dist.new_group(backend="gloo", timeout=TIMEOUT)
+        self._background = new_gloo_group()
         self._thread = ThreadPoolExecutor(1, "geo_diloco checkpoint")
         token, host = self._group.broadcast((uuid.uuid4().bytes, socket.gethostname()))
         held = _HeldError()

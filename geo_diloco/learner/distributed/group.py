@@ -64,6 +64,11 @@ def _is_literal(value: Any) -> bool:
     return value is None or kind in (bool, int, str) or (kind is float and math.isfinite(value))
 
 
+def new_gloo_group(timeout: timedelta = TIMEOUT) -> dist.ProcessGroup:
+    """Return a further process group of all ranks, for CPU tensors. This is a collective call."""
+    return cast(dist.ProcessGroup, dist.new_group(backend="gloo", timeout=timeout))  # no rank is left out
+
+
 def gather_rows(own: torch.Tensor, group: dist.ProcessGroup) -> torch.Tensor:
     """Return every rank's small vector, in one hop. gloo's `all_gather` goes round a ring, with a hop for each rank."""
     with torch.inference_mode(False):  # gloo's threads write to it
@@ -85,9 +90,9 @@ class RankGroup:
         self.local_rank = int(os.environ.get("LOCAL_RANK", self.rank))
         self.local_size = int(os.environ.get("LOCAL_WORLD_SIZE", self.size))
         self.is_leader = self.rank == 0
-        self.process_group: dist.ProcessGroup = dist.new_group(backend="gloo", timeout=TIMEOUT)
+        self.process_group = new_gloo_group()
         """The process group for CPU tensors on the training thread."""
-        self._waiting: dist.ProcessGroup = dist.new_group(backend="gloo", timeout=LEADER_TIMEOUT)
+        self._waiting = new_gloo_group(LEADER_TIMEOUT)
         self._slot, self._gathered = _MessageSlot(), [_MessageSlot() for _ in range(self.size)]
 
     @classmethod
@@ -110,6 +115,7 @@ class RankGroup:
             self._slot.write(value)
         with rank_failures():
             ready = dist.broadcast(self._slot.tensor, src=0, group=self._waiting, async_op=True)
+            assert ready is not None
             while not ready.is_completed():
                 with suppress(RuntimeError):  # this timeout does not cancel the operation
                     ready.wait(timedelta(seconds=POLL_S))

@@ -16,7 +16,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from geo_diloco.data.chat.batch import Batch, loss_weight
 from geo_diloco.errors import ConfigError, ModelError
-from geo_diloco.learner.distributed.group import TIMEOUT, gather_rows
+from geo_diloco.learner.distributed.group import gather_rows, new_gloo_group
 from geo_diloco.learner.state.fsdp import fsdp_modules
 from geo_diloco.learner.step import Learner
 
@@ -108,7 +108,7 @@ class ParallelPasses:
         """`scale` is applied to each loss before its backward pass."""
         self._learner, self._micro_batch, self._scale = learner, micro_batch, scale
         self._over_memory = False
-        self._group = dist.new_group(backend="gloo", timeout=TIMEOUT)  # does not wait for the accelerator
+        self._group = new_gloo_group()  # does not wait for the accelerator
         self._loss: nn.Module = _Loss(learner.model, loss)
         self._sharded = fsdp_modules(learner.model)
         self._used: dict[Tensor, bool] = {}

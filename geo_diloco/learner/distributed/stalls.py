@@ -93,7 +93,7 @@ class _StallWatch:
         self._limit = StallLimit()
         self._stall = Silence()
         # A wait of the training thread blocks that thread's connection.
-        self._pulses = Pulses(dist.PrefixStore("steps", calls.group.store.clone()))  # type: ignore[attr-defined]
+        self._pulses = Pulses(dist.PrefixStore("steps", calls.group.store.clone()))
 
     def note_progress(self) -> None:
         self._has_progressed = True

@@ -53,7 +53,7 @@ class RankWatchdog:
         watched = (group.rank + 1) % group.size
         with suppress(RankError, RuntimeError):  # the store has gone with its launcher
             # A wait of the training thread blocks that thread's connection.
-            pulses = Pulses(group.store.clone())  # type: ignore[attr-defined]
+            pulses = Pulses(group.store.clone())
             while not self._closed.is_set():
                 pulses.beat(group.rank)
                 if pulses.silent_s(watched) > SILENT_S and self._is_in_collective():

@@ -17,7 +17,7 @@ from geo_diloco.devices.shards import Region, select, shard_region
 from geo_diloco.devices.streams import BufferPool, Wait
 from geo_diloco.errors import ModelError
 from geo_diloco.learner.distributed.failures import rank_failures
-from geo_diloco.learner.distributed.group import TIMEOUT, RankGroup
+from geo_diloco.learner.distributed.group import RankGroup, new_gloo_group
 from geo_diloco.learner.state.masters import MasterWeights
 from geo_diloco.learner.state.weights import LocalWeights
 from geo_diloco.numerics.buffers import zero_vector
@@ -64,8 +64,8 @@ class DistributedWeights:
         """The ranks whose shards rank 0 gathers for a forward pass."""
         self.is_sharded = len(self._first_copy) > 1
         self.is_in_first_copy = self._rank in self._first_copy
-        self._gather_group = dist.new_group(backend="gloo", timeout=TIMEOUT)
-        self._scatter_group = dist.new_group(backend="gloo", timeout=TIMEOUT)
+        self._gather_group = new_gloo_group()
+        self._scatter_group = new_gloo_group()
         self._gathering = ThreadPoolExecutor(1, "geo_diloco gather")
         self._scattering = ThreadPoolExecutor(1, "geo_diloco scatter")
 
