@@ -18,14 +18,14 @@ jobs:
       matrix:
         part: [run, extras, slow-1, slow-2, slow-3]
     steps:
-      - uses: actions/checkout@v6
+      - uses: actions/checkout@v7
         with:
           fetch-depth: 0 # the tests of mixed versions run earlier releases from the history
           persist-credentials: false
-      - uses: actions/setup-python@v6
+      - uses: actions/setup-python@v7
         with:
           python-version-file: .python-version
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v3
       - name: Make room for two installs of torch with its CUDA libraries
         run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet
       - run: sudo --preserve-env env "PATH=$PATH" .ci/release ${{ matrix.part }}

@@ -23,14 +23,14 @@ jobs:
           - shard: 4/4
           - libraries: newest
     steps:
-      - uses: actions/checkout@v6
+      - uses: actions/checkout@v7
         with:
           fetch-depth: 0 # the tests of mixed versions run earlier releases from the history
           persist-credentials: false
-      - uses: actions/setup-python@v6
+      - uses: actions/setup-python@v7
         with:
           python-version-file: .python-version
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v3
       - name: Make room for torch with its CUDA libraries
         run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet
       - run: sudo --preserve-env env "PATH=$PATH" .ci/weekly ${{ matrix.libraries }}
