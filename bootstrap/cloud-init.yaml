@@ -1,5 +1,5 @@
 #cloud-config
-# A bootstrap on Ubuntu 26.04, which has Python 3.14. Fill in the settings below.
+# A bootstrap on Ubuntu 26.04. Fill in the settings below.
 # Do not add invites or passwords: any process on the machine may be able to read user data.
 write_files:
   - path: /etc/geo-diloco.env
@@ -28,6 +28,11 @@ runcmd:
     git clone -- "$SOURCE" /usr/local/src/geo-diloco
     cd /usr/local/src/geo-diloco
     git checkout "${REVISION:-HEAD}" --
-    TORCH_INDEX="$TORCH_INDEX" sh bootstrap/install.sh
+    # Ubuntu's own Python is too old, so uv downloads one to a folder that the services can read.
+    python3 -m venv /usr/local/lib/uv-venv
+    /usr/local/lib/uv-venv/bin/pip install -c constraints.txt uv
+    version=$(cat .python-version)
+    UV_PYTHON_BIN_DIR=/usr/local/bin /usr/local/lib/uv-venv/bin/uv python install --install-dir /usr/local/lib/uv "$version"
+    PYTHON=$(realpath "/usr/local/bin/python$version") TORCH_INDEX="$TORCH_INDEX" sh bootstrap/install.sh
     cp bootstrap/systemd/*.service /etc/systemd/system/
     systemctl enable --now --no-block geo-diloco-bootstrap

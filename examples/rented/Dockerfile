@@ -14,6 +14,12 @@ RUN --mount=type=bind,target=/src \
     fi \
     && pip install --no-cache-dir -c /src/constraints.txt "${build:-torch}" "/src${EXTRAS:+[$EXTRAS]}"
 
+# torch.compile needs compilers. Without them, training is slower.
+# hadolint ignore=DL3008
+RUN apt-get update \
+    && apt-get install --yes --no-install-recommends gcc g++ \
+    && rm -rf /var/lib/apt/lists/*
+
 # Mount a volume here. As the home, it also holds the Hugging Face cache. A new volume inherits its owner and mode.
 RUN useradd --uid 10001 --home-dir /var/lib/geo-diloco geo-diloco \
     && install -d -o geo-diloco -g geo-diloco -m 700 /var/lib/geo-diloco
