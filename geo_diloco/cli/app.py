@@ -36,6 +36,7 @@ _COMMANDS = {
     "dashboard": "monitor.dashboard:dashboard",
     "status": "monitor.status:status",
     "doctor": "doctor:doctor",
+    "install-torch": "install_torch:install_torch",
     "handover": "admin:handover",
     "amend": "admin:amend",
     "finish": "admin:finish",

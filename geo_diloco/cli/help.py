@@ -24,7 +24,7 @@ _DATA_AND_FLEET = {
 SECTIONS = {
     "": {
         "Everyday commands": "finetune chat evaluate group join relay runs demo",
-        "Set up a run step by step": "init preview start status dashboard doctor export",
+        "Set up a run step by step": "init preview start status dashboard doctor install-torch export",
         "Control a peer on this machine": "pause resume leave",
         "Manage a run": "amend finish extend remove handover snapshots rollback reform restore bootstrap tensorboard",
         "Decide who takes part": "invite revoke pardon rotate-token access",

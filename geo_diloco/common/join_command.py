@@ -20,8 +20,11 @@ _PUBLIC_URL = re.compile(r"https?://[\w.-]+(:\d+)?/[\w.~%+/-]+", re.ASCII)
 _HEX = re.compile(r"[0-9a-f]{40,64}")
 _RELEASED_WHEEL = re.compile(r"https://github\.com/([\w.-]+/[\w.-]+)/releases/download/(v[\w.-]+)/[^/]+")
 """`.github/workflows/package.yml` publishes an image beside each of these."""
-_UV_INSTALL = f"tool install --python {PYTHON_VERSION} --torch-backend auto --with pip --with torch=={TORCH_VERSION}"
-"""uv finds the build of torch for the machine's GPU, or for none. pip is there for the remedies that name it."""
+_UV_INSTALL = f"tool install --python {PYTHON_VERSION} --torch-backend cpu --with pip --with torch=={TORCH_VERSION}"
+"""`install-torch` then replaces the small build for the CPU, with pip.
+
+uv's own choice ignores the age of an NVIDIA card, takes integrated graphics for a GPU, and lacks the build for ROCm.
+"""
 _DOCKER_RUN = "docker run --rm -it --gpus all --stop-timeout 30 -v geo-diloco:/var/lib/geo-diloco"
 _BUILT_IMAGE = "geo-diloco-learner"
 
@@ -86,11 +89,13 @@ def commands_from(source: PackageSource | None, invite: str) -> dict[str, str]:
         "python3 -m venv ~/.geo-diloco-uv",
         "~/.geo-diloco-uv/bin/pip install -q uv",
         f"~/.geo-diloco-uv/bin/uv {_UV_INSTALL} {shlex.quote(source.requirement)}",
+        "~/.local/bin/geo-diloco install-torch",
         f"~/.local/bin/geo-diloco join {arguments}",
     ]
     windows = [
         "py -m pip install -q uv",
         f"py -m uv {_UV_INSTALL} {powershell_quote(source.requirement)}",
+        "& $HOME\\.local\\bin\\geo-diloco install-torch",
         f"& $HOME\\.local\\bin\\geo-diloco join {_arguments(invite, powershell_quote)}",
     ]
     commands = {"Linux or macOS": " && ".join(posix), "Windows PowerShell": "; ".join(windows)}

@@ -59,6 +59,13 @@ def test_a_local_private_or_odd_source_is_not_shown(url, fields):
     assert commands(url, fields) == PLAIN
 
 
+@pytest.mark.parametrize(("system", "separator"), [("Linux or macOS", " && "), ("Windows PowerShell", "; ")])
+def test_the_package_chooses_the_build_of_torch_before_it_joins(system, separator):
+    *_, install, choose, _ = commands("https://example.org/repo", GIT)[system].split(separator)
+    assert " --torch-backend cpu " in install
+    assert choose.endswith("geo-diloco install-torch")
+
+
 def test_an_invite_stays_one_argument():
     invite = "it's; $(date)"
     lines = commands("https://example.org/repo", GIT, invite)

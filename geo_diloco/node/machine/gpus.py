@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import platform
 import re
-import subprocess
 from collections.abc import Sequence
 from contextlib import suppress
 from itertools import product
@@ -16,13 +15,11 @@ import torch
 from geo_diloco import system
 from geo_diloco.devices.accelerators import accelerator_type, amd_architecture, device_module, is_integrated
 from geo_diloco.errors import ConfigError
+from geo_diloco.node.machine import cards
+from geo_diloco.node.machine.cards import NvidiaCard
 from geo_diloco.node.machine.torch_builds import ROCM_BUILD, XPU_BUILD, cuda_remedy, install_remedy
 from geo_diloco.version import PYTHON_VERSION
 
-PCI_DEVICES = Path("/sys/bus/pci/devices")
-ROCM_DEVICE = Path("/dev/kfd")
-_NVIDIA, _AMD, _INTEL, _DISPLAY_CLASS = "0x10de", "0x1002", "0x8086", "0x03"
-_INTEL_INTEGRATED = "0000:00:02.0"
 _LEARNERS_PER_GPU_MAX = 16
 _MACOS_MIN = 14
 _AMD_OVERRIDES = {"gfx1030": "10.3.0", "gfx1100": "11.0.0"}
@@ -51,7 +48,7 @@ def by_free_memory(indices: Sequence[int]) -> list[int]:
     if len(indices) < 2:
         return list(indices)
     module = device_module(accelerator_type() or "cuda")
-    listing = _output("nvidia-smi", "--query-gpu=uuid,memory.free", "--format=csv,noheader,nounits")
+    listing = cards.output("nvidia-smi", "--query-gpu=uuid,memory.free", "--format=csv,noheader,nounits")
     mebibytes = dict(re.findall(r"GPU-(\S+), (\d+)", listing))
 
     def free_bytes(index: int) -> int:
@@ -70,7 +67,7 @@ def platform_text(device: torch.device) -> str:
     if architecture := amd_architecture(device):
         return f"{architecture}, ROCm {torch.version.hip}"
     gpu = torch.cuda.get_device_properties(device.index)
-    driver = _query_gpu("driver_version") or "unknown"
+    driver = _nvidia_driver() or "unknown"
     return f"compute capability {gpu.major}.{gpu.minor}, CUDA {torch.version.cuda}, driver {driver}"
 
 
@@ -84,9 +81,10 @@ def gpu_problem(index: int = 0) -> ConfigError | None:
         if architecture := amd_architecture(torch.device("cuda", index)):
             problem = f"{build} has no kernels for {gpu.name} ({architecture})"
             return ConfigError(problem, remedy=_amd_remedy(architecture))
+        card = NvidiaCard(gpu.name, _nvidia_driver(), 10 * gpu.major + gpu.minor)
         return ConfigError(
             f"{build} has no kernels for {gpu.name} (compute capability {gpu.major}.{gpu.minor})",
-            remedy=cuda_remedy(10 * gpu.major + gpu.minor, _major(_query_gpu("driver_version"))),
+            remedy=cuda_remedy(card, str(torch.__version__)),
         )
     if os.environ.get("CUDA_VISIBLE_DEVICES") in ("", "-1"):
         return None
@@ -103,29 +101,29 @@ def _amd_remedy(architecture: str) -> str:
 
 
 def _nvidia_problem(build: str) -> ConfigError | None:
-    name, _, driver = _query_gpu("name,driver_version").rpartition(", ")
-    if not name:
+    card = max(cards.nvidia_cards(), key=lambda each: each.capability or 0, default=None)
+    if card is None:
         return None
-    digits = _query_gpu("compute_cap").replace(".", "")  # old drivers reject any query with this field
-    remedy = cuda_remedy(int(digits) if digits.isdecimal() else None, _major(driver))
     if torch.version.cuda is None:
-        return ConfigError(f"{name} is present, but {build} was built without CUDA", remedy=remedy)
-    return ConfigError(
-        f"{name} is present, but {build} cannot start CUDA {torch.version.cuda} with driver {driver}", remedy=remedy
-    )
+        reason = "was built without CUDA"
+    else:
+        reason = f"cannot start CUDA {torch.version.cuda} with driver {card.driver}"
+    remedy = cuda_remedy(card, str(torch.__version__))
+    return ConfigError(f"{card.name} is present, but {build} {reason}", remedy=remedy)
 
 
 def _pci_problem(build: str) -> ConfigError | None:
-    if _pci_cards(_NVIDIA):
+    installed = str(torch.__version__)
+    if cards.pci_cards(cards.NVIDIA_VENDOR):
         remedy = "install NVIDIA's driver, or give this container or job access to the GPU"
         return ConfigError("an NVIDIA GPU is present, but nvidia-smi does not list it", remedy=remedy)
-    if _pci_cards(_AMD) and ROCM_DEVICE.exists():
-        remedy = install_remedy(ROCM_BUILD, f"check that this user may open {ROCM_DEVICE}")
+    if cards.pci_cards(cards.AMD_VENDOR) and cards.ROCM_DEVICE.exists():
+        remedy = install_remedy(ROCM_BUILD, installed, f"check that this user may open {cards.ROCM_DEVICE}")
         return ConfigError(
             f"an AMD GPU is present, but {build} cannot use it", remedy=f"if ROCm supports the card, {remedy}"
         )
-    if set(_pci_cards(_INTEL)) - {_INTEL_INTEGRATED}:
-        remedy = install_remedy(XPU_BUILD, "check that this user may open the devices in /dev/dri")
+    if platform.system() == "Linux" and cards.has_intel_card():
+        remedy = install_remedy(XPU_BUILD, installed, "check that this user may open the devices in /dev/dri")
         return ConfigError(
             f"an Intel GPU is present, but {build} cannot use it", remedy=f"install Intel's XPU driver, then {remedy}"
         )
@@ -133,7 +131,7 @@ def _pci_problem(build: str) -> ConfigError | None:
 
 
 def _apple_problem(build: str) -> ConfigError | None:
-    if _first_line("/usr/sbin/sysctl", "-n", "sysctl.proc_translated") == "1":
+    if cards.output("/usr/sbin/sysctl", "-n", "sysctl.proc_translated") == "1":
         return ConfigError(
             "this Mac has an Apple GPU, but this Python is an x86-64 program under Rosetta",
             remedy="install Python for arm64, then run in the checkout: "
@@ -143,7 +141,7 @@ def _apple_problem(build: str) -> ConfigError | None:
     if platform.machine() != "arm64":
         return None
     release = platform.mac_ver()[0]
-    if (_major(release) or _MACOS_MIN) < _MACOS_MIN:
+    if (cards.major_version(release) or _MACOS_MIN) < _MACOS_MIN:
         remedy = f"update to macOS {_MACOS_MIN} or newer"
     elif torch.backends.mps.is_built():
         remedy = "run outside any virtual machine or sandbox that hides the GPU"
@@ -195,36 +193,6 @@ def _has_amd_kernels(architecture: str) -> bool:
     return not built or architecture in built or architecture.startswith(generations)
 
 
-def _major(version: str) -> int | None:
-    major = version.partition(".")[0]
-    return int(major) if major.isdecimal() else None
-
-
-def _query_gpu(fields: str) -> str:
-    """Return these fields of the first NVIDIA GPU, separated by ", ", or an empty string."""
-    return _first_line("nvidia-smi", f"--query-gpu={fields}", "--format=csv,noheader")
-
-
-def _first_line(*command: str) -> str:
-    return _output(*command).partition("\n")[0].strip()
-
-
-def _output(*command: str) -> str:
-    """Return what a command prints, or an empty string if it fails."""
-    try:
-        output = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, timeout=5, check=True).stdout
-    except (OSError, subprocess.SubprocessError):
-        return ""
-    return output.decode(errors="replace")
-
-
-def _pci_cards(vendor: str) -> list[str]:
-    """Return the addresses of a vendor's graphics cards."""
-    with suppress(OSError):
-        return [
-            each.name
-            for each in PCI_DEVICES.iterdir()
-            if (each / "vendor").read_text().strip() == vendor
-            and (each / "class").read_text().startswith(_DISPLAY_CLASS)
-        ]
-    return []
+def _nvidia_driver() -> str:
+    """Return the version of NVIDIA's driver, or an empty string."""
+    return next(iter(cards.query_nvidia("driver_version")), "")

@@ -14,8 +14,9 @@ import torch
 
 from geo_diloco.devices import accelerators as devices
 from geo_diloco.errors import ConfigError
-from geo_diloco.node.machine import gpus, hardware, torch_builds
+from geo_diloco.node.machine import cards, gpus, hardware, torch_builds
 from geo_diloco.node.machine.hardware import claim_device, device_text, device_warning, pick_device
+from geo_diloco.version import PYTHON_VERSION, TORCH_VERSION
 from tests.support.devices import on_device
 
 CPU = torch.device("cpu")
@@ -53,7 +54,7 @@ def cuda(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> SimpleNamespace:
     )
     monkeypatch.setattr(hardware, "_reserved", set())
     monkeypatch.setattr(hardware, "default_root", lambda _: tmp_path)
-    monkeypatch.setattr(gpus, "PCI_DEVICES", tmp_path / "pci")
+    monkeypatch.setattr(cards, "PCI_DEVICES", tmp_path / "pci")
     monkeypatch.setattr(platform, "system", lambda: "Linux")
     monkeypatch.setattr(platform, "machine", lambda: "x86_64")
     monkeypatch.setenv("PATH", str(tmp_path))
@@ -78,48 +79,57 @@ def test_unusable_gpu_is_explained(cuda, monkeypatch, tmp_path, version, reason)
 @pytest.mark.parametrize(
     ("installed", "capability", "driver", "advice", "tag"),
     [
-        ("cpu", "8.6", "581.29", "; run: ", "cu130"),
-        ("cpu", "6.1", "581.29", "; run: ", "cu126"),
-        ("cu130", "8.6", "535.54.03", "; run: ", "cu126"),
-        ("cpu", "12.0", "572.16", "580 or newer, then run: ", "cu130"),
-        ("cpu", "", "470.82", "525 or newer, then run: ", "cu126"),
-        ("cu130", "12.0", "572.16", "580 or newer", None),
-        ("cu130", "8.6", "581.29", "CUDA_VISIBLE_DEVICES", None),
-        ("cpu", "3.7", "470.82", "no published build", None),
+        ("cpu", "8.6", "581.29", "; run: ", "cu132"),
+        ("cpu", "7.5", "580.65.06", "; run: ", "cu132"),
+        ("cpu", "12.0", "572.16", "580 or newer, then run: ", "cu132"),
+        ("cpu", "", "470.82", "if it is a GTX 16, an RTX 20, a T4 or a newer card, update", "cu132"),
+        ("cu132", "8.6", "535.54.03", "; update NVIDIA's driver to 580 or newer", None),
+        ("cu132", "8.6", "581.29", "CUDA_VISIBLE_DEVICES", None),
+        ("cpu", "6.1", "581.29", "; it is too old for every build", None),
+        ("cu132", "7.0", "535.54.03", "; it is too old for every build", None),
     ],
 )
 def test_the_command_suits_the_card_and_driver(cuda, monkeypatch, installed, capability, driver, advice, tag) -> None:
-    monkeypatch.setattr(gpus, "_query_gpu", {"name,driver_version": f"GPU, {driver}", "compute_cap": capability}.get)
-    monkeypatch.setattr(torch, "__version__", f"{torch_builds.TORCH_VERSION}+{installed}")
-    monkeypatch.setattr(platform, "python_version", lambda: f"{torch_builds.PYTHON_VERSION}.0")
+    answers = {"name,driver_version": [f"GPU, {driver}"], "compute_cap": capability.split()}
+    monkeypatch.setattr(cards, "query_nvidia", answers.get)
+    monkeypatch.setattr(torch, "__version__", f"{TORCH_VERSION}+{installed}")
+    monkeypatch.setattr(platform, "python_version", lambda: f"{PYTHON_VERSION}.0")
     warning = device_warning("auto", CPU)
     assert advice in warning
     if tag is None:
         assert "pip install" not in warning
     else:
-        assert f" -m pip install torch=={torch_builds.TORCH_VERSION}+{tag} " in warning
+        assert f" -m pip install torch=={TORCH_VERSION}+{tag} " in warning
         assert warning.endswith(f"/whl/{tag}")
 
 
+def test_the_advice_is_for_the_newest_card(cuda, monkeypatch) -> None:
+    answers = {"name,driver_version": ["GTX 1060, 575.57", "RTX 3090, 575.57"], "compute_cap": ["6.1", "8.6"]}
+    monkeypatch.setattr(cards, "query_nvidia", answers.get)
+    with pytest.raises(ConfigError, match=r"RTX 3090 is present.*; update NVIDIA's driver"):
+        pick_device("cuda")
+
+
 def test_a_python_without_the_build_is_not_told_to_install_it(monkeypatch) -> None:
-    monkeypatch.setattr(platform, "python_version", lambda: "3.15.1")
-    remedy = torch_builds.install_remedy("cu126", "")
-    assert remedy.startswith("install geo-diloco again with Python 3.14") and sys.executable not in remedy
+    monkeypatch.setattr(platform, "python_version", lambda: "3.16.0")
+    remedy = torch_builds.install_remedy("cu132", "", "")
+    assert remedy.startswith("install geo-diloco again with Python 3.15") and sys.executable not in remedy
 
 
 def test_powershell_gets_the_call_operator_before_a_quoted_path(monkeypatch) -> None:
-    monkeypatch.setattr(platform, "python_version", lambda: f"{torch_builds.PYTHON_VERSION}.0")
+    monkeypatch.setattr(platform, "python_version", lambda: f"{PYTHON_VERSION}.0")
     monkeypatch.setattr(platform, "system", lambda: "Windows")
     monkeypatch.setattr(sys, "executable", r"D:\my runs\python.exe")
-    assert torch_builds.install_remedy("other", "").startswith(r"run: & 'D:\my runs\python.exe' -m pip ")
+    assert torch_builds.install_remedy("other", "", "").startswith(r"run: & 'D:\my runs\python.exe' -m pip ")
 
 
 def test_the_advice_and_the_guide_name_the_pinned_torch(pytestconfig) -> None:
-    pin = f"torch=={torch_builds.TORCH_VERSION}"
+    pin = f"torch=={TORCH_VERSION}"
     assert pin in (pytestconfig.rootpath / "constraints.txt").read_text("utf-8").splitlines()
-    assert (pytestconfig.rootpath / ".python-version").read_text("utf-8").strip() == torch_builds.PYTHON_VERSION
+    assert (pytestconfig.rootpath / ".python-version").read_text("utf-8").strip() == PYTHON_VERSION
     guide = (pytestconfig.rootpath / "docs/guides/install.md").read_text("utf-8")
-    assert all(f"{pin}+{build.tag}" in guide for build in torch_builds.CUDA_BUILDS)
+    assert f"{pin}+{torch_builds.CUDA_BUILD}" in guide
+    assert f"`{torch_builds.ROCM_BUILD}`" in guide
 
 
 @pytest.mark.parametrize(
@@ -130,7 +140,7 @@ def test_a_mac_that_cannot_use_its_gpu(cuda, monkeypatch, machine, translated, a
     monkeypatch.setattr(platform, "system", lambda: "Darwin")
     monkeypatch.setattr(platform, "machine", lambda: machine)
     monkeypatch.setattr(platform, "mac_ver", lambda: ("13.6", (), machine))
-    monkeypatch.setattr(gpus, "_first_line", lambda *_: translated)
+    monkeypatch.setattr(cards, "output", lambda *_: translated)
     with pytest.raises(ConfigError, match=advice):
         pick_device("mps")
 
@@ -150,14 +160,14 @@ def test_amd_and_intel_cards_are_noticed(cuda, monkeypatch, tmp_path, vendor, ad
     (card := tmp_path / "pci" / address).mkdir(parents=True)
     (card / "vendor").write_text(vendor)
     (card / "class").write_text("0x030000")
-    monkeypatch.setattr(gpus, "ROCM_DEVICE", tmp_path)
+    monkeypatch.setattr(cards, "ROCM_DEVICE", tmp_path)
     warning = device_warning("auto", CPU)
     assert advice in warning if advice else warning is None
 
 
 def test_gpus_without_kernels_are_skipped(cuda) -> None:
     cuda.capabilities = [(7, 0)]
-    assert "compute capability 7.0" in device_warning("auto", pick_device("auto"))
+    assert "(compute capability 7.0); it is too old for every build" in device_warning("auto", pick_device("auto"))
     cuda.capabilities += [(8, 9), (12, 0)]
     assert gpus.usable_gpus() == [1] and pick_device("auto").index == 1
     cuda.built.append("compute_100")
@@ -225,7 +235,7 @@ def test_the_allocator_is_capped_where_a_full_card_would_spill(cuda, monkeypatch
 def test_a_gpu_that_another_program_fills_is_avoided(cuda, monkeypatch, listing, freest) -> None:
     cuda.capabilities = [(8, 6)] * 3
     cuda.free = {1: 7 * GB}
-    monkeypatch.setattr(gpus, "_output", lambda *_: listing)
+    monkeypatch.setattr(cards, "output", lambda *_: listing)
     assert hardware.likely_device("auto").index == claim_device("auto").index == freest
 
 
