@@ -8,8 +8,12 @@ import signal
 import time
 from typing import Any
 
-import hivemind
 import torch
+
+# hivemind decorates two functions with `torch.jit.script`, which torch no longer has. The race calls neither.
+torch.jit.script = lambda function: function
+
+import hivemind
 from hivemind.compression import Float16Compression, NoCompression, RoleAdaptiveCompression, SizeAdaptiveCompression
 
 from benchmarks.race.task import LEARNERS, flatten, load_weights
