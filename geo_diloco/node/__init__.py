@@ -7,9 +7,10 @@ Its public names include the owner's operations, which live in `tools/admin`. Al
 from __future__ import annotations
 
 import atexit
-import gc
 from importlib import import_module
 from typing import TYPE_CHECKING
+
+from geo_diloco.system.quick_exit import skip_last_collections
 
 if TYPE_CHECKING:
     from geo_diloco.node.api.founder import Founder
@@ -72,9 +73,7 @@ _HOMES = {
     "run_standby": "node.api.launch",
 }
 
-# The interpreter's last garbage collections walk over everything torch and transformers ever made: seconds on a busy
-# machine, for a process that has left the run already. Frozen objects are passed over.
-atexit.register(gc.freeze)
+atexit.register(skip_last_collections)
 
 
 def __getattr__(name: str) -> object:
