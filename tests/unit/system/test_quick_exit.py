@@ -2,6 +2,7 @@
 
 import subprocess
 import sys
+from importlib.util import find_spec
 
 import pytest
 
@@ -12,7 +13,7 @@ import geo_diloco.node, triton
 """
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="torch brings Triton only on Linux")
+@pytest.mark.skipif(find_spec("triton") is None, reason="this build of torch has no Triton")
 def test_triton_reports_no_leaks_and_python_can_still_print():
     done = subprocess.run([sys.executable, "-c", SCRIPT], capture_output=True, text=True, check=True)
     assert done.stderr == "a later handler\n"
