@@ -1,6 +1,7 @@
 """Runs from `init` replay, export and resume.
 
 0.6.0 wrote a chat run, a script run and a run with a sparse plan. 0.13.0 wrote a short run from scratch.
+0.15.0 wrote a run on MDS shards, and one that masks documents.
 """
 
 from __future__ import annotations
@@ -35,7 +36,14 @@ from tests.support.stored_runs import commits_of, copy_run
 
 pytestmark = pytest.mark.integration
 on_fixed_ports = pytest.mark.xdist_group("fixture-ports")
-NAMES = {"chat": "release060", "script": "release060", "sparse": "release060", "scratch": "release013"}
+NAMES = {
+    "chat": "release060",
+    "script": "release060",
+    "sparse": "release060",
+    "scratch": "release013",
+    "mds": "release015",
+    "masked": "release015",
+}
 WITH_ADAPTER = ("chat", "script")
 ROLES = ("founder", "learner")
 NEW_COMMITS = 4
@@ -99,9 +107,10 @@ def test_the_merged_export_agrees_with_the_adapter(tmp_path: Path, name: str) ->
         assert not torch.allclose(logits, adapted(**inputs).logits, atol=1e-4)
 
 
-@pytest.mark.parametrize("name", ["chat", "scratch"])
-def test_the_data_gives_the_stored_token_stream(tmp_path: Path, name: str) -> None:
+@pytest.mark.parametrize("name", ["chat", "scratch", "mds", "masked"])
+def test_the_data_gives_the_stored_token_stream(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str) -> None:
     root = stored(name, tmp_path)
+    monkeypatch.chdir(root)
     assert token_stream(root / "founder") == json.loads((root / "stream.json").read_text())
 
 
@@ -163,6 +172,19 @@ def test_the_sparse_run_resumes_with_the_codecs_of_its_plan(tmp_path: Path) -> N
         assert_trains_on(root, founder, train_builtin)
     assert codecs_of(commits_of(folder)[len(commits)], folder) == {"sparse"}
     assert_replays(root)
+
+
+@pytest.mark.slow
+@on_fixed_ports
+@pytest.mark.usefixtures("direct_peers")
+@pytest.mark.parametrize("name", ["mds", "masked"])
+def test_a_run_on_a_labs_corpus_resumes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str) -> None:
+    root = stored(name, tmp_path)
+    monkeypatch.chdir(root)
+    with geo_diloco.found(root / "founder") as founder:
+        assert_trains_on(root, founder, train_builtin)
+    assert_replays(root)
+    assert_exports(root, "founder")
 
 
 @pytest.mark.slow

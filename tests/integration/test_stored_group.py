@@ -1,22 +1,25 @@
 """Stored groups and memberships still work.
 
 0.12.0 wrote a stopped `finetune` of described rows. 0.13.0 wrote a trusted member, and one that holds a finished model.
-0.14.0 wrote a group with two relays.
+0.14.0 wrote a group with two relays, and 0.15.0 another stopped `finetune`.
 """
 
 import json
 
 import pytest
 import torch
+from peft import PeftModel
 from safetensors.torch import load_file
+from transformers import AutoModelForCausalLM
 
 from geo_diloco.groups.membership import MemberFolder
-from geo_diloco.node import replay
+from geo_diloco.node import export, replay
+from geo_diloco.numerics.fragments import Layout, fragment_digest, gather
 from geo_diloco.runtime.storage.chain import read_entries
 from tests.fixtures.fine_tunes import COMMITS, running_relay, token_stream
 from tests.fixtures.groups import RELAY_PORTS
 from tests.support.script_runs import command
-from tests.support.stored_group import RELAYED, STOPPED, TRUSTED, WAITING, StoredGroup
+from tests.support.stored_group import RELAYED, STOPPED, STOPPED_015, TRUSTED, WAITING, StoredGroup
 from tests.support.stored_runs import commits_of
 
 pytestmark = pytest.mark.integration
@@ -29,7 +32,7 @@ def group(request, tmp_path):
         yield stored
 
 
-@pytest.mark.parametrize("group", [STOPPED, RELAYED], indirect=True)
+@pytest.mark.parametrize("group", [STOPPED, RELAYED, STOPPED_015], indirect=True)
 def test_the_tapes_replay(group):
     for folder in (group.founder, group.founder / "peer-1", group.members_run):
         result = replay(folder / "tape.jsonl")
@@ -37,12 +40,23 @@ def test_the_tapes_replay(group):
         assert result.updates_checked >= COMMITS
 
 
+@pytest.mark.parametrize("group", [STOPPED, STOPPED_015], indirect=True)
 def test_the_described_rows_give_the_stored_token_stream(group):
     assert token_stream(group.founder) == group.read("stream.json")
 
 
+@pytest.mark.parametrize("group", [STOPPED_015], indirect=True)
+def test_the_export_of_a_stopped_finetune_has_the_committed_weights(group):
+    layout = Layout.from_json((group.founder / "layout.json").read_text())
+    base = AutoModelForCausalLM.from_pretrained(group.root / "base")
+    model = PeftModel.from_pretrained(base, export(group.founder, group.root / "adapter"))
+    tensors = dict(model.named_parameters(remove_duplicate=False))
+    exported = {p: fragment_digest(gather(tensors, layout, p)) for p in range(layout.num_fragments)}
+    assert exported == {commit.fragment: commit.state_digest for commit in commits_of(group.founder)}
+
+
 @on_fixed_ports
-@pytest.mark.parametrize("group", [STOPPED, TRUSTED, WAITING], indirect=True)
+@pytest.mark.parametrize("group", [STOPPED, TRUSTED, WAITING, STOPPED_015], indirect=True)
 def test_the_group_keeps_its_invite_and_its_member(group, monkeypatch):
     monkeypatch.setattr("geo_diloco.groups.host.ROLL_CALL_S", 0.0)
     monkeypatch.setenv("XDG_STATE_HOME", str(group.root / "owner"))
@@ -133,20 +147,31 @@ def test_the_waiting_model_is_collected(group, monkeypatch):
     assert any(not torch.allclose(weights[name], base[name], atol=1e-3) for name in base)
 
 
-@pytest.mark.slow
-@on_fixed_ports
-@pytest.mark.parametrize("group", [RELAYED], indirect=True)
-@pytest.mark.parametrize("relay", [0, 1])
-def test_the_group_with_two_relays_resumes_through_either(group, relay):
+def assert_finishes_with_the_member(group: StoredGroup) -> None:
     before = commits_of(group.founder)
     learner = group.read(group.members_run / "summary.json")["peer"]
-    with running_relay(group.root / f"relay-{relay}", RELAY_PORTS[relay]):
-        group.start_member()
-        assert "resuming the unfinished run" in group.finetune()
-        assert group.stop("member") == 0
+    group.start_member()
+    assert "resuming the unfinished run" in group.finetune()
+    assert group.stop("member") == 0
 
     commits = commits_of(group.founder)
     assert commits[: len(before)] == before
     assert learner in {each.peer for commit in commits[len(before) :] for each in commit.participants}
     assert group.read("model/geo_diloco.json")["final"]
     assert replay(group.founder / "tape.jsonl").divergence is None
+
+
+@pytest.mark.slow
+@on_fixed_ports
+@pytest.mark.parametrize("group", [RELAYED], indirect=True)
+@pytest.mark.parametrize("relay", [0, 1])
+def test_the_group_with_two_relays_resumes_through_either(group, relay):
+    with running_relay(group.root / f"relay-{relay}", RELAY_PORTS[relay]):
+        assert_finishes_with_the_member(group)
+
+
+@pytest.mark.slow
+@on_fixed_ports
+@pytest.mark.parametrize("group", [STOPPED_015], indirect=True)
+def test_the_stopped_finetune_resumes_with_its_member(group):
+    assert_finishes_with_the_member(group)

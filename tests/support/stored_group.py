@@ -11,6 +11,7 @@ from tests.support.stored_runs import copy_run
 
 STOPPED, TRUSTED, WAITING = "release012/group", "release013/trusted", "release013/waiting"
 RELAYED = "release014/relayed"
+STOPPED_015 = "release015/group"
 """`tests/fixtures/groups.py` describes them."""
 
 
@@ -20,7 +21,7 @@ class StoredGroup(Peers):
     def __init__(self, folder, name=STOPPED):
         super().__init__(copy_run(name, folder))
         (self.membership,) = self.root.glob("member/geo_diloco/memberships/*")
-        self._member_flags = () if name in (STOPPED, RELAYED) else STANDBY_FLAGS
+        self._member_flags = STANDBY_FLAGS if name in (TRUSTED, WAITING) else ()
         if name != TRUSTED:
             self.founder = founder_folder(self.root)
             (self.members_run,) = self.run_folders()
