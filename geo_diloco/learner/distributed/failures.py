@@ -21,18 +21,29 @@ _GLOO_ADVICE = (
     "Unless another rank has just failed, set GLOO_SOCKET_IFNAME to an interface that reaches the other nodes, and "
     "check that no firewall stands between them"
 )
-_NCCL_RESULT = re.compile(r"NCCL (?:error in: .*?:\d+,|error:|Error \d+:) ([^(,\n]+)")
+_NCCL_RESULT = re.compile(
+    r"""
+    (?: NCCL\ (?: error\ in:\ .*?:\d+, | error: | Error\ \d+: )
+      | : (?= [^:\n]* \nNCCL\ Last\ Error: )  # after the name of the failed call
+    )
+    \ ( [^(,\n]+ )
+    """,
+    re.VERBOSE,
+)
 """Finds NCCL's words for its result, in each of the forms in which torch reports one."""
+_NCCL_DETAIL = re.compile(r"Last [Ee]rror:(.*)", re.DOTALL)
 _NCCL_REMOTE_RESULT = "remote process exited"
+_FAILURE_MARKS = ("gloo/transport", "NCCL operation timed out", "NCCL communicator was aborted")
 _GLOO_SETUP_MARKS = ("gloo/transport/tcp/device.cc", "connectFullMesh")
 
 
 def is_connection_error(error: BaseException | None) -> bool:
-    """Whether a collective failed. Gloo, and NCCL in an all-to-all, raise a plain RuntimeError."""
+    """Whether a collective failed. Gloo raises a plain RuntimeError, and so may NCCL."""
     if not isinstance(error, RuntimeError):
         return False
     text = str(error)
-    return isinstance(error, dist.DistError) or "gloo/transport" in text or _NCCL_RESULT.search(text) is not None
+    is_marked = any(mark in text for mark in _FAILURE_MARKS)
+    return isinstance(error, dist.DistError) or is_marked or _NCCL_RESULT.search(text) is not None
 
 
 @contextmanager
@@ -51,7 +62,7 @@ def _translated(text: str) -> RankError:
     line = text.partition("\n")[0].split("] ", 1)[-1]
     if nccl := _NCCL_RESULT.search(text):
         result = nccl[1].strip()
-        detail = text.partition("Last error:")[2]
+        detail = "".join(_NCCL_DETAIL.findall(text))
         cause = _shortened(f"{result}: {detail}" if detail.strip() else result)
         if not result.startswith(_NCCL_REMOTE_RESULT):
             return InterconnectError(f"NCCL failed on {host} ({cause}). {_NCCL_ADVICE}")

@@ -1,4 +1,4 @@
-"""What the user is told when NCCL fails. The texts have the forms of torch's `NCCLUtils.hpp` and `nccl.cpp`."""
+"""What the user is told when NCCL fails. The texts are as in torch's `NCCLUtils.hpp`, `nccl.cpp` and `nccl2`."""
 
 import re
 from pathlib import Path
@@ -24,6 +24,10 @@ def nccl_error(result, last_error, start="NCCL error in: /pytorch/torch/csrc/dis
     return dist.DistBackendError("\n".join(lines))
 
 
+def nccl2_error(result, last_error):
+    return RuntimeError(f"NCCL AllReduce failed: {result} \nNCCL Last Error: {last_error}")
+
+
 @pytest.mark.parametrize(
     ("error", "kind", "cause", "advice"),
     [
@@ -32,6 +36,11 @@ def nccl_error(result, last_error, start="NCCL error in: /pytorch/torch/csrc/dis
         (RuntimeError(f"NCCL Error 2: {SYSTEM}"), InterconnectError, "(unhandled system error)", "NCCL_DEBUG"),
         (nccl_error(REMOTE, CLOSED), RankError, f"({REMOTE}: {CLOSED})", "Restart"),
         (nccl_error(REMOTE, CLOSED, "NCCL error:"), RankError, f"({REMOTE}: {CLOSED})", "Restart"),
+        (nccl2_error(SYSTEM, SHM), InterconnectError, f"(unhandled system error: {SHM})", "/dev/shm has room"),
+        (nccl2_error("invalid usage", ""), InterconnectError, "(invalid usage)", "NCCL_DEBUG"),
+        (nccl2_error(REMOTE, CLOSED), RankError, f"({REMOTE}: {CLOSED})", "Restart"),
+        (RuntimeError("NCCL operation timed out"), RankError, "(NCCL operation timed out)", "Restart"),
+        (RuntimeError("NCCL communicator was aborted after a previous error"), RankError, "was aborted", "Restart"),
         (dist.DistBackendError("NCCL communicator was aborted on rank 1. "), RankError, "was aborted", "Restart"),
     ],
 )
@@ -53,5 +62,5 @@ def test_other_errors_pass():
 
 def test_torch_has_no_new_key_that_could_outlive_a_restart():
     """`remote_error` is written under the process group's prefix. Look up where a new key is written."""
-    header = Path(torch.__file__).with_name("include") / "torch/csrc/distributed/c10d/ProcessGroupNCCL.hpp"
+    header = Path(torch.__file__).with_name("include") / "torch/csrc/distributed/c10d/NCCLCommon.hpp"
     assert set(re.findall(r'kStore\w*Key = "(\w+)"', header.read_text("utf-8"))) == {NCCL_ERROR_KEY, "remote_error"}
