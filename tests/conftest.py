@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import atexit
 import gc
 import os
 import re
@@ -78,6 +79,9 @@ EXPECTED_SKIPS = {
 
 
 def pytest_configure(config: pytest.Config) -> None:
+    from geo_diloco.system.quick_exit import skip_last_collections
+
+    atexit.register(skip_last_collections)  # Triton would report the objects that the hooks below freeze as leaks
     config.pluginmanager.register(costs.Meter())
     if not _IS_SHARE:
         config.pluginmanager.register(costs.Recorder())
