@@ -2,6 +2,7 @@
 
 import pytest
 
+from geo_diloco.common.machine_settings import UNSUPERVISED_VARIABLE
 from geo_diloco.runtime.storage.chain import read_entries
 from tests.support import pacing, releases
 from tests.support.forks import REPOSITORY
@@ -21,8 +22,11 @@ RELEASES = [commit for name, commit in vars(releases).items() if name.startswith
 
 
 @pytest.mark.parametrize("commit", ["current", *RELEASES])
-def test_a_learner_that_outruns_the_merges_is_held(tmp_path, commit):
-    code = REPOSITORY if commit == "current" else releases.released_code(commit)
+def test_a_learner_that_outruns_the_merges_is_held(tmp_path, monkeypatch, commit):
+    code = REPOSITORY
+    if commit != "current":
+        code = releases.released_code(commit)
+        monkeypatch.setenv(UNSUPERVISED_VARIABLE, "1")  # the child of a release's `join` is no fork, so it is not paced
     (tmp_path / "run.toml").write_text(MANIFEST)
 
     def merged_steps():
