@@ -17,10 +17,8 @@ from __future__ import annotations
 import argparse
 import asyncio
 import os
-import random
 import resource
 import shutil
-import struct
 import sys
 import tempfile
 import threading
@@ -28,15 +26,13 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
-from functools import partial
-from itertools import accumulate
 from pathlib import Path
 from typing import NamedTuple
 
 import psutil
 import torch
 
-import geo_diloco
+from benchmarks.support.replaying import Frames, ReplayingLearner, encode_frames, use_checkout
 from geo_diloco.bench.cases import crowd_learners
 from geo_diloco.bench.harness.runs import long_demo, start_founder
 from geo_diloco.bench.harness.usage import cpu_s, machine_busy_s
@@ -44,16 +40,13 @@ from geo_diloco.config.quantities import num_bytes
 from geo_diloco.demo.processes import Children
 from geo_diloco.manifest import EvalSpec, RunManifest
 from geo_diloco.numerics.codecs.fragment import encode_fragment
-from geo_diloco.numerics.codecs.frame import inspect
 from geo_diloco.numerics.fragments import Layout
-from geo_diloco.protocol.effects import Merge, MergeInput, TakeSample
-from geo_diloco.protocol.events import DeltaEncoded, SampleTaken
+from geo_diloco.protocol.effects import Merge, MergeInput
 from geo_diloco.protocol.messages import BlobRef, Commit
 from geo_diloco.runtime.net.client import make_session
 from geo_diloco.runtime.outer_state import OuterState
 from geo_diloco.runtime.storage.chain import read_entries
 from geo_diloco.runtime.storage.scratch import ScratchSpace
-from geo_diloco.runtime.storage.store import BlobStore
 from geo_diloco.runtime.wire.urls import url_from_address
 
 try:
@@ -64,11 +57,7 @@ except ImportError:  # an older checkout
 FRAGMENTS, STEP_S, READY_S = 24, 0.1, 1800.0
 STALL_S = 600.0
 """The longest wait for the commits that precede the measurement."""
-SHUFFLED_PARTS_MIN = 26
-"""A frame with fewer parts has too few orders to give each learner its own."""
 PROJECTED = ((1e9, 50), (8e9, 6), (70e9, 16))
-Frames = list[tuple[BlobRef, float]]
-"""A learner's blob and its norm, for each fragment."""
 
 
 def manifest_for(parameters: float, learners: int) -> RunManifest:
@@ -90,34 +79,6 @@ def manifest_for(parameters: float, learners: int) -> RunManifest:
     )
 
 
-def shuffled(frame: bytes, seed: int) -> bytes:
-    """Return an int4 frame with its whole chunks in another order, which takes far less time than encoding one."""
-    sizes = inspect(frame).part_bytes
-    offsets = list(accumulate(sizes, initial=len(frame) - sum(sizes)))
-    chunks = list(range(0, len(sizes) - 2, 2))  # each has two parts, and the last one may be short
-    random.Random(seed).shuffle(chunks)
-    parts = [part for first in (*chunks, len(sizes) - 2) for part in (first, first + 1)]
-    header = frame[: offsets[0] - 4 * len(sizes)]
-    table = struct.pack(f"<{len(sizes)}I", *(sizes[part] for part in parts))
-    return b"".join([header, table, *(memoryview(frame)[offsets[part] : offsets[part + 1]] for part in parts)])
-
-
-def encode_frames(manifest: RunManifest, layout: Layout, folder: Path, learners: int) -> list[Frames]:
-    """Fill each learner's store with a different frame for each fragment."""
-    noise = torch.randn(max(layout.num_elements) + learners) * crowd_learners.NOISE
-    stores = [BlobStore(folder / str(number)) for number in range(learners)]
-    found: list[Frames] = [[] for _ in stores]
-    for fragment, size in enumerate(layout.num_elements):
-        frame = b""
-        for number, store in enumerate(stores):
-            if not frame or len(inspect(frame).part_bytes) < SHUFFLED_PARTS_MIN:
-                delta = noise[number : number + size]
-                frame = encode_fragment(delta, manifest.codec_up, layout, fragment)
-                norm = float(delta.norm())
-            found[number].append((store.put(shuffled(frame, number)), norm))
-    return found
-
-
 def outer_step_ns(manifest: RunManifest, layout: Layout, folder: Path) -> float:
     """Return the processor time per parameter of a merge and commit in files, apart from the cost of its deltas."""
     size, outer = layout.num_elements[0], OuterState(layout, with_momentum=True, with_residual=True)
@@ -131,27 +92,6 @@ def outer_step_ns(manifest: RunManifest, layout: Layout, folder: Path) -> float:
         outer.commit(0, version)
         seconds.append(time.process_time() - began)
     return (seconds[2] - (seconds[3] - seconds[2]) / 4) / size * 1e9
-
-
-class ReplayingLearner(crowd_learners.CrowdLearner):
-    """Uploads the same frames in every sweep, and keeps no update."""
-
-    def __init__(self, crowd: crowd_learners.Crowd, number: int, frames: Frames) -> None:
-        super().__init__(crowd, number)
-        self._frames, delete, kept = frames, self._store.delete, {blob for blob, _ in frames}
-        self._store.delete = lambda blob: None if blob in kept else delete(blob)
-        self._store.append_piece = partial(self._store.append_piece, syncs=False)
-
-    def _carry_out(self, order) -> None:
-        if not isinstance(order, TakeSample):
-            return super()._carry_out(order)
-        self.driver.feed(SampleTaken(order.fragment, order.round, self._step, self._tokens, self._cursor))
-        self.driver.feed(DeltaEncoded(order.fragment, order.round, *self._frames[order.fragment]))
-
-    async def _keep_entry(self, effect) -> None:
-        await super()._keep_entry(effect)
-        if effect.update is not None:
-            self._store.delete(effect.update)
 
 
 class MemoryWatch:
@@ -296,12 +236,7 @@ def parse_arguments() -> argparse.Namespace:
 
 def main() -> None:
     args = parse_arguments()
-    checkout = (args.checkout or Path(__file__).parents[1]).resolve()
-    if not (checkout / "geo_diloco/__init__.py").exists():
-        sys.exit(f"{checkout} is not a checkout of geo_diloco")
-    os.environ["PYTHONPATH"] = str(checkout)
-    if not Path(geo_diloco.__file__).samefile(checkout / "geo_diloco/__init__.py"):
-        os.execv(sys.executable, [sys.executable, "-P", __file__, *sys.argv[1:]])
+    use_checkout(args.checkout)
     torch.set_num_threads(1)
     manifest, watch, limit = manifest_for(args.parameters, args.learners), MemoryWatch(), num_bytes(args.memory)
     with tempfile.TemporaryDirectory(prefix="geo-diloco-bench-", dir=args.folder) as name, Children(Path(name)) as kids:

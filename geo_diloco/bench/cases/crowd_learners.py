@@ -254,7 +254,7 @@ class CrowdLearner:
             self._tokens += TOKENS_PER_STEP
             self._cursor += TOKENS_PER_STEP
             self.driver.feed(StepDone(self._step, self._tokens, round(step_s * 1e6), 2.0, self._cursor))
-            while self._orders:
+            for _ in range(len(self._orders)):  # a sample without work is ordered again, for the next step
                 self._carry_out(self._orders.popleft())
 
     def _carry_out(self, order: TakeSample | Adopt | Reset) -> None:
