@@ -130,6 +130,8 @@ MEASURED_BYTES_MIN = 256 << 10
 """Smaller transfers do not update the rate if they are short, because the round-trip time dominates them."""
 SLOW_BYTES_MIN = 64 << 10
 """A transfer of this size does update it if it lasts a measurement window, so that a slower link is noticed."""
+_WINDOW_BYTES = 32 << 10
+"""A TCP window that a stream keeps despite some loss."""
 _UNKNOWN_RATE = 1.0
 """The rate assumed while no address has been measured. After that, unmeasured addresses get the mean rate."""
 _WEIGHT_MIN = 0.05
@@ -178,6 +180,14 @@ class Route:
     @property
     def is_congested(self) -> bool:
         return self.queue_s > self.round_trip_s
+
+    def alone_bytes_per_s(self, streams: int) -> float:
+        """Return a rate that one stream would reach, if this many were measured together. 0 if it is unknown.
+
+        That is at least its share. Over a short round trip, even a small window carries the whole rate.
+        """
+        by_window = _WINDOW_BYTES / self.round_trip_s if self.round_trip_s else 0.0
+        return max(self.bytes_per_s / streams, min(self.bytes_per_s, by_window))
 
     def streams_max(self) -> int:
         """Return the stream limit of one transfer. Concurrent transfers with one address share `STREAMS_MAX`."""

@@ -356,7 +356,7 @@ class TransferScheduler:
         except NotYetError as exc:
             self._schedule_poll(state, exc)
             return False
-        except (TransferRefused, LocalDiskError, RemoteProtocolError):
+        except TransferRefused, LocalDiskError, RemoteProtocolError:
             raise
         except TransferError as exc:
             self._count_failure(state, exc)
@@ -435,13 +435,22 @@ class TransferScheduler:
         rate = max(state.route.bytes_per_s, state.moved / max(now - state.began_at, 1.0)) / streams
         in_flight = int(rate * state.route.round_trip_s)
         congestion = state.route.congestion if state.channel.is_download else self._congestion
+        # A crowded server has no buffers for uploads whose spans fill many pieces at once.
+        has_room = state.channel.is_download or self._streams_allowed(state.channel.url) >= STREAMS_ALLOWED_MAX
+        alone = state.route.alone_bytes_per_s(streams) if has_room else 0.0
         while (
             active := sum(not request.is_ending for request in state.requests.values())
         ) < streams and not state.must_open:
             if len(state.requests) >= min(REQUESTS_PER_STREAM_MAX * streams, allowed):
                 break
             span = self._missing.take(
-                streams, state.available, bytes_per_s=rate, at_least=in_flight, congestion=congestion, limit=self._limit
+                streams,
+                state.available,
+                bytes_per_s=rate,
+                at_least=in_flight,
+                alone_bytes_per_s=alone,
+                congestion=congestion,
+                limit=self._limit,
             )
             if span is None:
                 break

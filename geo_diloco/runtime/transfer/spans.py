@@ -1,7 +1,8 @@
 """Track the missing bytes of a blob and divide them into spans, one per request.
 
 A span lasts a few seconds, to amortize the round trip. Spans shrink near the end, even below a piece, so that all
-streams finish together. A byte is assigned to at most one stream, so nothing is sent twice.
+streams finish together, but less so on a fast link (`SPAN_S_MIN`). A byte is assigned to at most one stream, so
+nothing is sent twice.
 """
 
 from __future__ import annotations
@@ -20,6 +21,12 @@ SLOWEST_STREAM_FACTOR = 4
 """A stream may be this many times slower than the mean, as happens under BBR, and still finish with the others."""
 SPAN_S = 2.0
 """The longest time that a span should take one stream, unless a span of minimum size takes longer."""
+SPAN_S_MIN = 0.1
+"""The shortest time that a span of a blob with several pieces should take one stream.
+
+A request costs the server's event loop as much as several hundred kilobytes do, so on a fast link, spans of minimum
+size would make that loop the bottleneck.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,6 +88,7 @@ class MissingRanges:
         *,
         bytes_per_s: float = 0.0,
         at_least: int = SPAN_BYTES_MIN,
+        alone_bytes_per_s: float = 0.0,
         congestion: str = "",
         limit: float = 0.0,
     ) -> Span | None:
@@ -88,8 +96,9 @@ class MissingRanges:
 
         `available` lists the allowed pieces. `bytes_per_s` is one stream's rate; while it is unknown, a span is
         at most one piece. `at_least` is the minimum size, unless the stream's share of the remainder is smaller.
-        `congestion` is the sender's congestion control, and `limit` is this peer's rate limit, if it has one. Partly
-        moved pieces come first, because they occupy memory.
+        `alone_bytes_per_s` is a rate that one stream would reach without the others. `congestion` is the sender's
+        congestion control, and `limit` is this peer's rate limit, if it has one. Partly moved pieces come first,
+        because they occupy memory.
         """
         first: Range | None = None
         for each in self._allowed(available):
@@ -104,6 +113,8 @@ class MissingRanges:
         size_max = min(size_max, int(SPAN_S * bytes_per_s) if bytes_per_s else PIECE_BYTES)
         if congestion == "bbr" and self._size <= PIECE_BYTES:
             size_max = max(size_max, self._size // -(-self._size // BBR_SPAN_BYTES))
+        if self._size > PIECE_BYTES:
+            size_max = max(size_max, min(SPAN_BYTES_MAX, int(SPAN_S_MIN * alone_bytes_per_s)))
         if limit:
             size_max = min(size_max, int(SPAN_S * limit))
         begin, end = first
