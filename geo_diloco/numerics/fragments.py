@@ -27,6 +27,7 @@ from torch import Tensor, nn
 from geo_diloco.errors import BlobError, LayoutError, ModelError
 from geo_diloco.manifest import Digest, RunManifest
 from geo_diloco.numerics.buffers import zero_vector
+from geo_diloco.numerics.parallel import num_batches, reserve_threads
 from geo_diloco.numerics.parameters import (
     COMPILED,
     distinct_trainable,
@@ -348,16 +349,17 @@ def scatter_(vector: Tensor, tensors: Mapping[str, Tensor], layout: Layout, frag
 
 def fragment_digest(vector: Tensor) -> Digest:
     """Return the BLAKE3 of the vector's little-endian float32 bytes, as commits record it."""
-    digest = FragmentDigest()
-    digest.add(vector)
+    with reserve_threads(num_batches(len(vector))) as threads:
+        digest = FragmentDigest(threads)
+        digest.add(vector)
     return digest.result()
 
 
 class FragmentDigest:
     """Computes `fragment_digest` incrementally."""
 
-    def __init__(self) -> None:
-        self._hasher = blake3()
+    def __init__(self, threads: int = 1) -> None:
+        self._hasher = blake3(max_threads=threads)
 
     def add(self, part: Tensor) -> None:
         self._hasher.update(_little_endian(part).view(np.uint8).data)

@@ -4,6 +4,8 @@ Each function makes one pass over memory where the NumPy code makes several. Tha
 small fragments and the other codecs, and tests compare with it. Frames, Theta and the momentum have the same bits in
 both. Norms, cosines and the merged gradient may differ in rounding, and only the syncer computes those.
 
+The threads of `parallel` share the chunks. Sums over chunks are taken afterwards, in order.
+
 `kernels` is imported inside the functions, so that a run with small fragments never loads the compiler.
 """
 
@@ -11,9 +13,9 @@ from __future__ import annotations
 
 import math
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import numpy as np
 import torch
@@ -25,17 +27,18 @@ from geo_diloco.manifest.arithmetic import sum_in_order
 from geo_diloco.manifest.codecs import SPARSE_BLOCK, kept_per_block
 from geo_diloco.numerics.codecs import frame as codec
 from geo_diloco.numerics.codecs import sparse
-from geo_diloco.numerics.codecs.frame import Int4Chunk
+from geo_diloco.numerics.codecs.frame import Int4Chunk, chunk_spans, map_chunks
 from geo_diloco.numerics.codecs.quantize import CHUNK_ELEMENTS, Floats, Octets, num_blocks
 from geo_diloco.numerics.fragments import FragmentDigest
-from geo_diloco.numerics.outer import check_step, with_subnormals
+from geo_diloco.numerics.outer import check_step
+from geo_diloco.numerics.parallel import spread
 from geo_diloco.numerics.sketch import Sketch
 
 if TYPE_CHECKING:
     from geo_diloco.numerics.kernels import Chunk
 
-Piece = tuple[slice, "Chunk"]
-"""A validated chunk, and the elements of the fragment that it holds."""
+ReadChunk = Callable[[slice], "Chunk"]
+"""Returns the validated chunk that holds these elements of an encoded vector. Thread-safe. Raises FrameError."""
 
 ELEMENTS_MIN = 1 << 20
 """The smallest fragment for which the kernels are used. NumPy merges a smaller one within tens of milliseconds."""
@@ -64,43 +67,41 @@ class FrameShape:
     layout_digest: Digest
     fragment: int
 
-    def spans(self) -> Iterator[slice]:
-        """Yield the elements of each chunk."""
-        for start in range(0, self.num_elements, CHUNK_ELEMENTS):
-            yield slice(start, min(self.num_elements, start + CHUNK_ELEMENTS))
+    def open(self, frame: codec.Bytes) -> ReadChunk:
+        """Check a frame's header and scales. Its chunks are decompressed whenever they are read. Raises FrameError."""
+        expected = self.num_elements, self.layout_digest, self.fragment
+        if codec.inspect(frame).codec == "sparse":
+            read_sparse = codec.open_sparse(frame, *expected)
+            return lambda span: _validated_sparse(read_sparse(span))
+        read_int4 = codec.open_int4(frame, *expected)
+        return lambda span: _validated_int4(read_int4(span), span.stop - span.start)
 
-    def read(self, frame: codec.Bytes) -> Iterator[Piece]:
-        """Decompress and validate a frame, one chunk at a time. Raises FrameError."""
-        read = self._read_sparse if codec.inspect(frame).codec == "sparse" else self._read_int4
-        return zip(self.spans(), read(frame), strict=True)
-
-    def _read_int4(self, frame: codec.Bytes) -> Iterator[Chunk]:
-        from geo_diloco.numerics import kernels
-
-        chunks = codec.int4_chunks(frame, self.num_elements, self.layout_digest, self.fragment)
-        for span, chunk in zip(self.spans(), chunks, strict=True):
-            if not kernels.has_valid_codes(chunk[0], span.stop - span.start):
-                raise FrameError("an int4 code is outside [-7, 7]")
-            yield *chunk, _NO_GAPS, _NO_STARTS
-
-    def _read_sparse(self, frame: codec.Bytes) -> Iterator[Chunk]:
-        from geo_diloco.numerics import kernels
-
-        for parts in codec.sparse_parts(frame, self.num_elements, self.layout_digest, self.fragment):
-            magnitudes, gaps, packed, size, kept = parts
-            starts = np.empty((num_blocks(size, SPARSE_BLOCK) + 1, 3), dtype=np.int32)
-            chunk = packed, magnitudes, SPARSE_BLOCK // 2, gaps, starts
-            if not kernels.index_sparse(chunk, size, kept):
-                sparse.decode_chunk(*parts)  # raises an error that names the fault
-                raise AssertionError("the kernel refused a valid sparse chunk")
-            yield chunk
-
-    def write(self, chunks: Iterator[Int4Chunk], block: int) -> bytes:
-        return codec.int4_frame(chunks, block, self.num_elements, self.layout_digest, self.fragment)
+    def write(self, quantise: Callable[[slice], Int4Chunk], block: int) -> bytes:
+        return codec.int4_frame(quantise, block, self.num_elements, self.layout_digest, self.fragment)
 
     def array(self, vector: Tensor) -> Floats:
         """Return a vector's memory, after the checks that make it safe to pass to a kernel."""
         return codec.writable(vector, self.num_elements)
+
+
+def _validated_int4(chunk: Int4Chunk, size: int) -> Chunk:
+    from geo_diloco.numerics import kernels
+
+    if not kernels.has_valid_codes(chunk[0], size):
+        raise FrameError("an int4 code is outside [-7, 7]")
+    return *chunk, _NO_GAPS, _NO_STARTS
+
+
+def _validated_sparse(parts: codec.SparseParts) -> Chunk:
+    from geo_diloco.numerics import kernels
+
+    magnitudes, gaps, packed, size, kept = parts
+    starts = np.empty((num_blocks(size, SPARSE_BLOCK) + 1, 3), dtype=np.int32)
+    chunk = packed, magnitudes, SPARSE_BLOCK // 2, gaps, starts
+    if not kernels.index_sparse(chunk, size, kept):
+        sparse.decode_chunk(*parts)  # raises an error that names the fault
+        raise AssertionError("the kernel refused a valid sparse chunk")
+    return chunk
 
 
 def encode(vector: Tensor, block: int, shape: FrameShape) -> bytes:
@@ -109,21 +110,23 @@ def encode(vector: Tensor, block: int, shape: FrameShape) -> bytes:
 
     values = shape.array(vector.contiguous())
 
-    def chunks() -> Iterator[Int4Chunk]:
-        for span in shape.spans():
-            packed, scales, _ = chunk = _empty_chunk(span, block)
-            if not kernels.encode(values[span], block, packed, scales):
-                raise NonFiniteFrame("a value is NaN or infinite")
-            yield chunk
+    def quantise(span: slice) -> Int4Chunk:
+        packed, scales, _ = chunk = _empty_chunk(span, block)
+        if not kernels.encode(values[span], block, packed, scales):
+            raise NonFiniteFrame("a value is NaN or infinite")
+        return chunk
 
-    return shape.write(chunks(), block)
+    return shape.write(quantise, block)
 
 
 def encode_sparse(vector: Tensor, spec: CodecSpec, shape: FrameShape) -> bytes:
     """Return the sparse frame of a vector. Raises NonFiniteFrame."""
     values = shape.array(vector.contiguous())
-    chunks = (_sparse_parts(values[span], kept_per_block(spec.density)) for span in shape.spans())
-    return codec.sparse_frame(chunks, spec, shape.num_elements, shape.layout_digest, shape.fragment)
+
+    def split(span: slice) -> tuple[Octets, Octets, Octets]:
+        return _sparse_parts(values[span], kept_per_block(spec.density))
+
+    return codec.sparse_frame(split, spec, shape.num_elements, shape.layout_digest, shape.fragment)
 
 
 def _sparse_parts(values: Floats, kept: int) -> tuple[Octets, Octets, Octets]:
@@ -150,18 +153,22 @@ def decode(frame: codec.Bytes, shape: FrameShape, out: Tensor) -> None:
     from geo_diloco.numerics import kernels
 
     values = shape.array(out)
-    for span, chunk in shape.read(frame):
-        kernels.decode(chunk, values[span])
+    read = shape.open(frame)
+    map_chunks(lambda span: kernels.decode(read(span), values[span]), shape.num_elements)
 
 
 def measure(frame: codec.Bytes, shape: FrameShape, sketch: Sketch) -> float:
-    """Validate a frame, add it to the sketch, and return its sum of squares. Raises FrameError."""
+    """Validate a frame, add it to the sketch, and return its sum of squares. Raises FrameError.
+
+    This takes one thread, because the sketch's sums have an order. A syncer checks several frames at once instead.
+    """
     from geo_diloco.numerics import kernels
 
+    read = shape.open(frame)
     squares = 0.0
-    for span, chunk in shape.read(frame):
+    for span in chunk_spans(shape.num_elements):
         size = span.stop - span.start
-        squares += kernels.measure(chunk, size, sketch.signs, sketch.next_offsets(size), sketch.sums)
+        squares += kernels.measure(read(span), size, sketch.signs, sketch.next_offsets(size), sketch.sums)
     return squares
 
 
@@ -181,26 +188,55 @@ class PackedDelta:
 
     def __init__(self, frame: codec.Bytes, shape: FrameShape) -> None:
         self._shape = shape
-        self._chunks = list(shape.read(frame))
+        self._chunks = map_chunks(shape.open(frame), shape.num_elements)
         self._is_sparse = codec.inspect(frame).codec == "sparse"
 
-    def norm(self, where: slice) -> float:
+    def norms(self, tensors: Sequence[slice]) -> list[float]:
+        """Return the norm of each range of elements."""
         from geo_diloco.numerics import kernels
 
-        squares = kernels.sparse_squares if self._is_sparse else kernels.int4_squares
-        return math.sqrt(sum_in_order(squares(chunk, *part) for _, chunk, part in self._overlaps(where)))
+        kernel = kernels.sparse_squares if self._is_sparse else kernels.int4_squares
 
-    def add_to(self, sums: Tensor, where: slice, factor: float) -> None:
+        def measure(overlap: _Overlap) -> float:
+            return kernel(self._chunks[overlap.chunk], overlap.first, overlap.stop)
+
+        overlaps = _overlaps(tensors)
+        squares = [0.0] * len(tensors)
+        for overlap, result in zip(overlaps, spread(measure, overlaps, self._shape.num_elements), strict=True):
+            squares[overlap.tensor] += result
+        return list(map(math.sqrt, squares))
+
+    def add_to(self, sums: Tensor, tensors: Sequence[slice], factors: Sequence[float]) -> None:
+        """Add each range of elements, times its factor, to `sums`. The ranges must be disjoint."""
         from geo_diloco.numerics import kernels
 
         values = self._shape.array(sums)
-        for span, chunk, part in self._overlaps(where):
-            kernels.add(chunk, *part, factor, values[span])
 
-    def _overlaps(self, where: slice) -> Iterator[tuple[slice, Chunk, tuple[int, int]]]:
-        """Yield each chunk that overlaps these elements, with the overlap's bounds inside the chunk."""
-        for span, chunk in self._chunks[where.start // CHUNK_ELEMENTS : num_blocks(where.stop, CHUNK_ELEMENTS)]:
-            yield span, chunk, (max(where.start, span.start) - span.start, min(where.stop, span.stop) - span.start)
+        def add(overlap: _Overlap) -> None:
+            target = values[overlap.chunk * CHUNK_ELEMENTS :]
+            kernels.add(self._chunks[overlap.chunk], overlap.first, overlap.stop, factors[overlap.tensor], target)
+
+        spread(add, _overlaps(tensors), len(values))
+
+
+class _Overlap(NamedTuple):
+    """The elements that a tensor has in a chunk, counted from the chunk's start."""
+
+    tensor: int
+    chunk: int
+    first: int
+    stop: int
+
+
+def _overlaps(tensors: Sequence[slice]) -> list[_Overlap]:
+    overlaps = []
+    for tensor, where in enumerate(tensors):
+        for chunk in range(where.start // CHUNK_ELEMENTS, num_blocks(where.stop, CHUNK_ELEMENTS)):
+            start = chunk * CHUNK_ELEMENTS
+            overlaps.append(
+                _Overlap(tensor, chunk, max(0, where.start - start), min(CHUNK_ELEMENTS, where.stop - start))
+            )
+    return overlaps
 
 
 @dataclass(frozen=True, slots=True)
@@ -208,13 +244,12 @@ class Int4Step:
     """An encoded outer step, and the digests, still open for buffers, of the Theta and momentum that it leads to."""
 
     frame: bytes
-    pieces: list[Piece]
-    """The contents of the frame, which spare its decompression."""
+    read: ReadChunk
+    """Returns the contents of the frame, without decompressing it."""
     theta_digest: FragmentDigest
     momentum_digest: FragmentDigest
 
 
-@with_subnormals()
 def outer_step(
     gradient: Tensor,
     residual: Tensor | None,
@@ -234,28 +269,38 @@ def outer_step(
     check_step(eta, mu, gradient, residual, *state)
     gradients, theta, momentum = map(shape.array, (gradient, *state))
     residuals = _EMPTY if residual is None else shape.array(residual)
-    digests, pieces = (FragmentDigest(), FragmentDigest()), list[Piece]()
-    scratch = np.empty((2, CHUNK_ELEMENTS), dtype=np.float32)
+    constants = _constants(eta, mu)
+    chunks: dict[int, Chunk] = {}
 
-    def chunks() -> Iterator[Int4Chunk]:
-        for span in shape.spans():
-            (packed, scales, _), size = _empty_chunk(span, block), span.stop - span.start
-            chunk = packed.view(), scales, block, _NO_GAPS, _NO_STARTS
-            chunk[0].setflags(write=False)  # like decompressed codes, so that no kernel is compiled twice
-            old, new = (theta[span], momentum[span]), (scratch[0, :size], scratch[1, :size])
-            if not kernels.outer_step(gradients[span], residuals[span], old, new, chunk, packed, _constants(eta, mu)):
+    def quantise(span: slice) -> Int4Chunk:
+        packed, scales, _ = _empty_chunk(span, block)
+        chunk = chunks[span.start] = packed.view(), scales, block, _NO_GAPS, _NO_STARTS
+        chunk[0].setflags(write=False)  # like decompressed codes, so that no kernel is compiled twice
+        if not kernels.outer_step(gradients[span], residuals[span], momentum[span], chunk, packed, constants):
+            raise NonFiniteFrame("a value is NaN or infinite")
+        return packed, scales, block
+
+    def digest_after(old: tuple[Floats, Floats]) -> FragmentDigest:
+        """Hash the next Theta or the next momentum, whichever is not empty, without holding all of it."""
+        digest = FragmentDigest()
+        scratch = np.empty(CHUNK_ELEMENTS, dtype=np.float32)
+        for span in chunk_spans(shape.num_elements):
+            theta, momentum = old[0][span], old[1][span]
+            new = scratch[: len(theta)], scratch[: len(momentum)]
+            kernels.apply(chunks[span.start], (theta, momentum), new, constants)
+            values = scratch[: span.stop - span.start]
+            if not kernels.is_finite(values):
                 raise NonFiniteFrame("a value is NaN or infinite")
-            for digest, values in zip(digests, new, strict=True):
-                digest.add(torch.from_numpy(values))
-            pieces.append((span, chunk))
-            yield packed, scales, block
+            digest.add(torch.from_numpy(values))
+        return digest
 
-    return Int4Step(shape.write(chunks(), block), pieces, *digests)
+    frame = shape.write(quantise, block)
+    digests = spread(digest_after, [(theta, _EMPTY), (_EMPTY, momentum)], 2 * shape.num_elements)
+    return Int4Step(frame, lambda span: chunks[span.start], *digests)
 
 
-@with_subnormals()
 def apply(
-    update: Iterable[Piece],
+    update: ReadChunk,
     old: tuple[Tensor, Tensor | None],
     new: tuple[Tensor, Tensor | None],
     shape: FrameShape,
@@ -271,20 +316,21 @@ def apply(
     theta, momentum, theta_next, momentum_next = (
         _EMPTY if each is None else shape.array(each) for each in (*old, *new)
     )
-    for span, chunk in update:
-        kernels.apply(
-            chunk, (theta[span], momentum[span]), (theta_next[span], momentum_next[span]), _constants(eta, mu)
-        )
+    constants = _constants(eta, mu)
+
+    def advance(span: slice) -> None:
+        kernels.apply(update(span), (theta[span], momentum[span]), (theta_next[span], momentum_next[span]), constants)
+
+    map_chunks(advance, shape.num_elements)
 
 
-def products(first: Iterable[Piece], second: Iterable[Piece]) -> tuple[float, float, float]:
+def products(first: ReadChunk, second: ReadChunk, num_elements: int) -> tuple[float, float, float]:
     """Return a . b, a . a and b . b of two encoded vectors."""
     from geo_diloco.numerics import kernels
 
-    totals = np.zeros(3)
-    for (span, a), (_, b) in zip(first, second, strict=True):
-        totals += kernels.products(a, b, span.stop - span.start)
-    return float(totals[0]), float(totals[1]), float(totals[2])
+    rows = map_chunks(lambda span: kernels.products(first(span), second(span), span.stop - span.start), num_elements)
+    dot, first_squares, second_squares = (float(sum_in_order(column)) for column in zip(*rows, strict=True))
+    return dot, first_squares, second_squares
 
 
 def subtract(first: Tensor, second: Tensor, out: Tensor, factors: tuple[float, float] = (1.0, 1.0)) -> float:
@@ -292,7 +338,9 @@ def subtract(first: Tensor, second: Tensor, out: Tensor, factors: tuple[float, f
     from geo_diloco.numerics import kernels
 
     a, b, target = (codec.writable(each, len(out)) for each in (first.contiguous(), second.contiguous(), out))
-    return math.sqrt(kernels.subtract(a, b, np.float32(factors[0]), np.float32(factors[1]), target))
+    a_factor, b_factor = map(np.float32, factors)
+    squares = map_chunks(lambda span: kernels.subtract(a[span], b[span], a_factor, b_factor, target[span]), len(out))
+    return math.sqrt(sum_in_order(squares))
 
 
 def correct_(weights: Tensor, carry: Tensor, factor: float, theta: Tensor) -> None:
@@ -300,7 +348,7 @@ def correct_(weights: Tensor, carry: Tensor, factor: float, theta: Tensor) -> No
     from geo_diloco.numerics import kernels
 
     target, a, b = (codec.writable(each, len(weights)) for each in (weights, carry, theta.contiguous()))
-    kernels.correct(target, a, np.float32(factor), b)
+    map_chunks(lambda span: kernels.correct(target[span], a[span], np.float32(factor), b[span]), len(target))
 
 
 def _empty_chunk(span: slice, block: int) -> Int4Chunk:

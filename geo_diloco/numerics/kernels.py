@@ -72,12 +72,11 @@ def _dot(first: Floats, second: Floats) -> float:
 
 
 @_compiled
-def _peak_bits(values: Floats) -> int:
-    """Return the bits of the largest magnitude, which are at least `_INFINITY` if a value is not finite."""
+def is_finite(values: Floats) -> bool:
     bits, peak = values.view(np.int32), np.int32(0)
     for i in range(len(bits)):
         peak = max(peak, np.int32(bits[i] & _MAGNITUDE))
-    return int(peak)
+    return bool(peak < _INFINITY)
 
 
 @_inlined
@@ -411,9 +410,9 @@ def _advance_momentum(momentum: Floats, update: Floats, constants: Constants, ou
 
 @_compiled
 def apply(chunk: Chunk, old: tuple[Floats, Floats], new: tuple[Floats, Floats], constants: Constants) -> None:
-    """Compute the `new` Theta and momentum from the `old` ones and an update. An empty momentum stays empty."""
+    """Compute the `new` Theta and momentum from the `old` ones and an update. Either may be empty, and stays so."""
     tile = np.empty(TILE, np.float32)
-    for start in range(0, len(old[0]), TILE):
+    for start in range(0, max(len(old[0]), len(old[1])), TILE):
         _decode_tile(chunk, start, tile)
         theta, theta_next = old[0][start : start + TILE], new[0][start : start + TILE]
         for i in range(len(theta)):
@@ -423,38 +422,27 @@ def apply(chunk: Chunk, old: tuple[Floats, Floats], new: tuple[Floats, Floats], 
 
 @_compiled
 def outer_step(
-    gradient: Floats,
-    residual: Floats,
-    old: tuple[Floats, Floats],
-    new: tuple[Floats, Floats],
-    chunk: Chunk,
-    packed: Octets,
-    constants: Constants,
+    gradient: Floats, residual: Floats, momentum: Floats, chunk: Chunk, packed: Octets, constants: Constants
 ) -> bool:
-    """Encode a chunk's update into the int4 `chunk`, and compute the `new` Theta and momentum from the `old` ones.
+    """Encode a chunk's update into the int4 `chunk`. Return False if it is not finite.
 
     `packed` is a writable view of the chunk's codes. The new residual replaces `gradient`. An empty `residual` counts
-    as zero. Return False if a result is not finite.
+    as zero.
     """
     (_, scales, block, _, _), (eta, mu, _, _) = chunk, constants
     update, tile = np.empty(TILE, np.float32), np.empty(TILE + 1, np.float32)
     for start in range(0, len(gradient), TILE):
         stop = start + TILE
-        g, r, theta, momentum = gradient[start:stop], residual[start:stop], old[0][start:stop], old[1][start:stop]
+        g, r, b = gradient[start:stop], residual[start:stop], momentum[start:stop]
         for i in range(len(g)):
-            update[i] = ((momentum[i] * mu + g[i]) * mu + g[i]) * eta
+            update[i] = ((b[i] * mu + g[i]) * mu + g[i]) * eta
         for i in range(len(r)):
             update[i] += r[i]
         if not _encode_tile(update[: len(g)], block, packed[start // 2 :], scales[start // block :], tile):
             return False
         _decode_tile(chunk, start, tile)
-        theta_next, momentum_next = new[0][start:stop], new[1][start:stop]
         for i in range(len(g)):
             g[i] = update[i] - tile[i]
-            theta_next[i] = theta[i] - tile[i]
-        _advance_momentum(momentum, tile, constants, momentum_next)
-        if max(_peak_bits(theta_next), _peak_bits(momentum_next)) >= _INFINITY:
-            return False
     return True
 
 

@@ -18,6 +18,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from itertools import islice
 from typing import Final
 
 import numpy as np
@@ -33,6 +34,7 @@ from geo_diloco.numerics.codecs import frame as codec
 from geo_diloco.numerics.codecs.quantize import CHUNK_ELEMENTS, Floats, num_blocks
 from geo_diloco.numerics.codecs.sparse import Indices, SparseVector
 from geo_diloco.numerics.fragments import Layout
+from geo_diloco.numerics.parallel import spread
 
 _DIRECTION_MIN: Final = 1e-12
 """If the mean of the unit directions is shorter than this, the contributions have cancelled out."""
@@ -160,10 +162,14 @@ class StreamingMerge:
         return self.add_delta(delta if scale == 1.0 else delta.mul_(scale), weight)
 
     def _add_packed(self, delta: fused.PackedDelta, weight: float, scale: float) -> float:
-        norms = [abs(scale) * math.hypot(*map(delta.norm, part.slices)) for part in self._parts]
+        tensor_norms = iter(delta.norms([where for part in self._parts for where in part.slices]))
+        norms = [abs(scale) * math.hypot(*islice(tensor_norms, len(part.slices))) for part in self._parts]
+        tensors, factors = list[slice](), list[float]()
         for index, factor in self._weigh(norms, weight):
             for where in self._parts[index].slices:
-                delta.add_to(self._sums, where, -factor * scale)
+                tensors.append(where)
+                factors.append(-factor * scale)
+        delta.add_to(self._sums, tensors, factors)
         return math.hypot(*norms)
 
     def _add_sparse(self, chunks: Sequence[SparseVector], weight: float, scale: float) -> float:
@@ -225,21 +231,27 @@ class StreamingMerge:
             raise LocalProtocolError("the merge is empty: add at least one outer gradient")
         if self._weights == 0.0:
             return MergeResult(self._sums, len(self._parts))
-        num_degenerate = 0
-        for part, norms in zip(self._parts, self._norms, strict=True):
-            factor: float | None = 1.0 / self._weights if part.by_mean else self._rescale_factor(part, norms)
-            num_degenerate += factor is None
-            for where in part.slices:
-                if factor is None:
-                    self._sums[where].zero_()
-                else:
-                    self._sums[where].mul_(factor * portion)
-        return MergeResult(self._sums, num_degenerate)
+        factors = spread(self._final_factor, range(len(self._parts)), len(self._sums))
+        sums = self._sums.numpy()
 
-    def _rescale_factor(self, part: _Part, norms: float) -> float | None:
-        """Return the factor that scales the summed directions to the mean norm, or None if they cancelled out."""
+        def scale(index: int) -> None:
+            factor = factors[index]
+            for where in self._parts[index].slices:
+                if factor is None:
+                    sums[where] = 0
+                else:  # not with torch, which would start a team of threads for each merging thread
+                    sums[where] *= np.float32(factor * portion)
+
+        spread(scale, range(len(self._parts)), len(sums))
+        return MergeResult(self._sums, factors.count(None))
+
+    def _final_factor(self, index: int) -> float | None:
+        """Return the factor that turns a part's sum into its result, or None if its directions cancelled out."""
+        part = self._parts[index]
+        if part.by_mean:
+            return 1.0 / self._weights
         length = part.norm(self._sums)
-        return None if length / self._weights < _DIRECTION_MIN else norms / self._weights / length
+        return None if length / self._weights < _DIRECTION_MIN else self._norms[index] / self._weights / length
 
 
 @dataclass(frozen=True)

@@ -21,9 +21,7 @@ The last `num_buffers` elements of an update are the new values of the fragment'
 from __future__ import annotations
 
 import math
-import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Final
 
@@ -36,6 +34,7 @@ from geo_diloco.errors import LayoutError, LocalProtocolError
 from geo_diloco.manifest import Digest
 from geo_diloco.numerics.buffers import zero_vector
 from geo_diloco.numerics.fragments import FragmentDigest, Layout
+from geo_diloco.numerics.parallel import with_subnormals
 
 _CHUNK_ELEMENTS: Final = 65_536
 """Elements that one NumPy call processes, chosen to fit the CPU cache.
@@ -43,23 +42,6 @@ _CHUNK_ELEMENTS: Final = 65_536
 Each call releases and reacquires the GIL, so smaller chunks would spend more time waiting for the GIL.
 """
 _Floats = NDArray[np.float32]
-
-
-@contextmanager
-def with_subnormals() -> Iterator[None]:
-    """Stop this thread from flushing subnormal floats to zero, for the duration of the context.
-
-    Momentum that gets no gradient decays into subnormal values. A peer that flushed them would compute other digests.
-    """
-    flushes = sys.float_info.min / 2 == 0.0  # torch has no getter
-    if flushes:
-        torch.set_flush_denormal(False)
-    try:
-        with np.errstate(all="ignore"):  # `preview_update` reports overflow
-            yield
-    finally:
-        if flushes:
-            torch.set_flush_denormal(True)
 
 
 @with_subnormals()

@@ -21,7 +21,8 @@ from geo_diloco.numerics import fused
 from geo_diloco.numerics.codecs import frame as codec
 from geo_diloco.numerics.codecs.quantize import Words
 from geo_diloco.numerics.fragments import fragment_digest
-from geo_diloco.numerics.outer import apply_update, with_subnormals
+from geo_diloco.numerics.outer import apply_update
+from geo_diloco.numerics.parallel import with_subnormals
 
 KNOWN_DIGESTS: Final[dict[CodecName, str]] = {
     "none": "ce880dfbcf627213f0469332cafdfa488dfb606c5f8c0f8a25a0fd9781c32b9c",
@@ -97,7 +98,7 @@ def _plain_step(frame: bytes, theta: Tensor, momentum: Tensor, out: Tensor) -> N
 
 def _compiled_step(frame: bytes, theta: Tensor, momentum: Tensor, out: Tensor) -> None:
     fused.decode(frame, _SHAPE, out[0])
-    fused.apply(_SHAPE.read(frame), (theta, momentum), (out[1], out[2]), _SHAPE, eta=_ETA, mu=_MU)
+    fused.apply(_SHAPE.open(frame), (theta, momentum), (out[1], out[2]), _SHAPE, eta=_ETA, mu=_MU)
 
 
 @with_subnormals()

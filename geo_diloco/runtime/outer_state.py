@@ -138,7 +138,7 @@ class _Step:
     frame: bytes
     preview: UpdatePreview
     rho: float | None
-    pieces: list[fused.Piece] | None = None
+    read: fused.ReadChunk | None = None
 
 
 @dataclass
@@ -146,7 +146,7 @@ class _Staged:
     version: Version
     residual: _KeptVector
     frame: _KeptFrame
-    pieces: list[fused.Piece] | None
+    read: fused.ReadChunk | None
     eta: float
     mu: float
     preview: UpdatePreview
@@ -350,11 +350,11 @@ class OuterState:
         mu: float,
         theta_out: Tensor | None = None,
         momentum_out: Tensor | None = None,
-        pieces: list[fused.Piece] | None = None,
+        read: fused.ReadChunk | None = None,
     ) -> tuple[Tensor, Tensor | None]:
         """Return Theta and the momentum after an encoded update, in the given vectors or in new ones.
 
-        `pieces` are the frame's contents, if they are at hand.
+        `read` returns the frame's contents, if they are at hand.
         """
         state, layout, shape = self._fragment(fragment), self.layout, frame_shape(self.layout, fragment)
         update, buffers = split_encoded(frame, layout, fragment)
@@ -379,7 +379,7 @@ class OuterState:
             momentum_N[parameters.stop :] = 0
             old_momentum, new_momentum = state.momentum_N[parameters], momentum_N[parameters]
         old, new = (state.theta_N[parameters], old_momentum), (theta_N[parameters], new_momentum)
-        fused.apply(pieces or shape.read(update), old, new, shape, eta=eta, mu=mu)
+        fused.apply(read or shape.open(update), old, new, shape, eta=eta, mu=mu)
         return theta_N, momentum_N
 
     def _decode(self, frame: codec.Bytes, fragment: FragmentId, *, out: Tensor | None = None) -> Tensor:
@@ -492,7 +492,7 @@ class OuterState:
 
     def _stage(self, order: Merge, residual_N: Tensor, step: _Step) -> None:
         if (scratch := self.scratch) is None:
-            staged = _Staged(order.version, residual_N, step.frame, step.pieces, order.eta, order.mu, step.preview)
+            staged = _Staged(order.version, residual_N, step.frame, step.read, order.eta, order.mu, step.preview)
         else:
             reserved = scratch.reserve(residual_N.nbytes), scratch.reserve(residual_N.nbytes)
             residual, frame = scratch.put(_raw(residual_N)), scratch.put(step.frame)
@@ -520,7 +520,7 @@ class OuterState:
         return _Step(frame, preview, self._cosine_with_last(fragment, update_hat_N))
 
     def _fused_step(self, order: Merge, update_N: Tensor, scratch_N: Tensor) -> _Step:
-        """Do the same as `_step` for a large int4 update, in one pass over memory."""
+        """Do the same as `_step` for a large int4 update, with the compiled kernels."""
         fragment, layout = order.fragment, self.layout
         state, shape = self._fragment(fragment), frame_shape(layout, fragment)
         gradient_N, buffers = layout.split(fragment, update_N)
@@ -535,10 +535,10 @@ class OuterState:
         if last is None:
             rho = None
         elif fused.handles(last, shape.num_elements):
-            rho = cosine_from_products(*fused.products(step.pieces, shape.read(last)))
+            rho = cosine_from_products(*fused.products(step.read, shape.open(last), shape.num_elements))
         else:
             rho = self._cosine_with_last(fragment, self._decode(frame, fragment, out=scratch_N))
-        return _Step(frame, preview, rho, step.pieces)
+        return _Step(frame, preview, rho, step.read)
 
     def _cosine_with_last(self, fragment: FragmentId, update_hat_N: Tensor) -> float | None:
         if (last_frame := self._fragment(fragment).last_frame) is None:
@@ -615,7 +615,7 @@ class OuterState:
             staged.mu,
             theta_out=state.residual_N if in_place else None,  # the old residual is part of the update, so it is free
             momentum_out=state.momentum_N if in_place and not state.is_shared else None,
-            pieces=staged.pieces,
+            read=staged.read,
         )
         last_frame = staged.frame if self.with_residual or self._updates_kept else None
         new = _Fragment(version, theta_N, momentum_N, staged.residual, last_frame, state.recent)

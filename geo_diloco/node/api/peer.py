@@ -127,7 +127,7 @@ class Peer:
             )
             self._fitting.config = config
             session.signals.has_deadline = config.leave_within > 0
-            set_threads(config.threads)
+            set_threads(config.threads, self.device)
             self._fitting.check_device()
             session.thread.wait(check_relay(config), check=session.signals.check)
             own = self._fitting.own_config

@@ -276,7 +276,7 @@ class DistributedPeer(Peer):
         self._fitting.config = config.model_copy(update={"run_dir": self.config.run_dir, "device": self.config.device})
         self._session.signals.has_deadline = config.leave_within > 0
         self.control.over_memory = UsageLimits(config, self._run_dir).over_memory
-        set_threads(config.threads)
+        set_threads(config.threads, self.device)
         if config.volunteer:
             lower_priority()
 

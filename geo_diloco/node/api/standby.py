@@ -13,8 +13,6 @@ from contextlib import AbstractContextManager, AsyncExitStack, nullcontext
 from dataclasses import replace
 from typing import NamedTuple
 
-import torch
-
 from geo_diloco.common.observability import EventLog, stderr_log
 from geo_diloco.config import PeerConfig
 from geo_diloco.manifest import RunManifest
@@ -25,6 +23,7 @@ from geo_diloco.node.control.supervisor import PeerSupervisor
 from geo_diloco.node.control.volunteer import apply_volunteer
 from geo_diloco.node.folder.rundir import RunDir, disk_failures, hold_slot
 from geo_diloco.node.handlers.reconnect import Place
+from geo_diloco.node.machine.hardware import set_threads
 from geo_diloco.node.resources.disk import keeps_history
 from geo_diloco.node.resources.estimates import check_resources, estimate
 from geo_diloco.node.resources.preflight import checked_layout
@@ -84,7 +83,7 @@ class Standby(ListeningPeer):
             with disk_failures(self._held.root):
                 config = apply_volunteer(with_stored_settings(self._held, config), self._held.root, self._log)
                 if config.volunteer and config.threads > 0:
-                    torch.set_num_threads(config.threads)
+                    set_threads(config.threads)
                 self._serve_metrics(config, invite.run, self._log)
                 if supervisor is not None:
                     supervisor.start(invite.run, self._held, config, self._log)

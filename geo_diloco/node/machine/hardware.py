@@ -17,8 +17,9 @@ from geo_diloco.devices.accelerators import accelerator_type, device_module, has
 from geo_diloco.errors import ConfigError
 from geo_diloco.manifest import ModelSpec, RunId
 from geo_diloco.node.machine.gpus import by_free_memory, gpu_problem, preferred_gpus, reserve_gpu, usable_gpus
+from geo_diloco.numerics.parallel import set_thread_limit
 from geo_diloco.protocol.identity import HelloInfo
-from geo_diloco.runtime.cgroups import cpu_quota
+from geo_diloco.runtime.cgroups import cpu_quota, num_processors
 from geo_diloco.version import __version__
 
 _reserved: set[int] = set()
@@ -131,8 +132,16 @@ def _local_rank() -> int | None:
     return 0 if "LOCAL_WORLD_SIZE" not in os.environ and torch.accelerator.device_count() == 1 else int(rank)
 
 
-def set_threads(wanted: int) -> None:
-    """Apply `--threads`. Without it, lower PyTorch's default to the CPU quota, which PyTorch ignores."""
+def set_threads(wanted: int, trains_on: torch.device | None = None) -> None:
+    """Apply `--threads` to merges and to PyTorch. Without it, lower PyTorch's default to the CPU quota that it ignores.
+
+    A learner's samples and adoptions leave one core to its training thread, or all if it trains on the CPU.
+    """
+    cores = min(wanted or num_processors(), num_processors())
+    if trains_on is None:
+        set_thread_limit(cores)
+    else:
+        set_thread_limit(1 if trains_on.type == "cpu" else cores - 1)
     is_chosen = any(os.environ.get(name) for name in ("OMP_NUM_THREADS", "MKL_NUM_THREADS"))
     if wanted > 0:
         torch.set_num_threads(wanted)

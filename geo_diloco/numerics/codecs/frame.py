@@ -16,19 +16,17 @@ Frame, little-endian: header (`_HEADER`), one uint32 length per part, the parts.
 
 The low halves of int8 codes are noise, so they skip zstd's entropy coding, which would double the decoding time.
 Halves are packed two to a byte, so either plane is half a chunk. A block's scale is shared by `block`
-consecutive elements; the last block of a fragment may be short. Scratch buffers are reused, per thread; everything runs
-on the calling thread alone.
+consecutive elements; the last block of a fragment may be short. Chunks are independent, so the threads of `parallel`
+share them, each with scratch buffers of its own.
 """
 
 from __future__ import annotations
 
-import io
 import struct
 import threading
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
-from functools import lru_cache
-from itertools import starmap
+from functools import lru_cache, partial
 from typing import Any, Final, get_args
 
 import numpy as np
@@ -60,6 +58,7 @@ from geo_diloco.numerics.codecs.quantize import (
     num_halves,
 )
 from geo_diloco.numerics.codecs.sparse import SparseVector
+from geo_diloco.numerics.parallel import spread
 
 Bytes = bytes | bytearray | memoryview
 Int4Chunk = tuple[Octets, Floats, int]
@@ -120,41 +119,61 @@ def encode(
             f"{tuple(vector.shape)} on {vector.device}"
         )
     values: Floats = np.ascontiguousarray(vector.detach().numpy())
-    chunks = (values[start : start + CHUNK_ELEMENTS] for start in range(0, len(values), CHUNK_ELEMENTS))
-    planes = (plane for chunk in chunks for plane in _planes(chunk, spec, revision))
-    return _write(planes, spec, len(values), layout_digest, fragment)
+    return _write(lambda span: _planes(values[span], spec, revision), spec, len(values), layout_digest, fragment)
+
+
+def chunk_spans(num_elements: int) -> list[slice]:
+    """Return the elements of each chunk."""
+    return [slice(start, min(num_elements, start + CHUNK_ELEMENTS)) for start in range(0, num_elements, CHUNK_ELEMENTS)]
+
+
+def map_chunks[R](function: Callable[[slice], R], num_elements: int) -> list[R]:
+    """Return the function's result for the elements of each chunk. The calls may run on several threads."""
+    return spread(function, chunk_spans(num_elements), num_elements)
 
 
 def int4_frame(
-    chunks: Iterable[Int4Chunk], block: int, num_elements: int, layout_digest: Digest, fragment: int
+    quantise: Callable[[slice], Int4Chunk], block: int, num_elements: int, layout_digest: Digest, fragment: int
 ) -> bytes:
-    """Return the frame of chunks that are already quantised. The block size is checked before any chunk is read."""
+    """Return the frame of the chunks that `quantise` returns. The block size is checked before it is called."""
     spec = CodecSpec(name="int4", block=block)
     _check_spec(spec)
-    parts = (part for packed, scales, _ in chunks for part in (quantize.planes_from_scales(scales), packed))
-    return _write(((part, _zstd.compressor) for part in parts), spec, num_elements, layout_digest, fragment)
 
+    def planes(span: slice) -> list[_Plane]:
+        packed, scales, _ = quantise(span)
+        return [(quantize.planes_from_scales(scales), _zstd.compressor), (packed, _zstd.compressor)]
 
-def sparse_frame(
-    chunks: Iterable[Iterable[Octets]], spec: CodecSpec, num_elements: int, layout_digest: Digest, fragment: int
-) -> bytes:
-    """Return the frame of chunks that are already split into parts. The density is checked before any is read."""
-    _check_spec(spec)
-    planes = ((part, _zstd.few_repeats) for parts in chunks for part in parts)
     return _write(planes, spec, num_elements, layout_digest, fragment)
 
 
-def _write(planes: Iterable[_Plane], spec: CodecSpec, num_elements: int, layout_digest: Digest, fragment: int) -> bytes:
-    block, num_parts = _header_block(spec), _num_parts(spec.name, num_elements)
+def sparse_frame(
+    split: Callable[[slice], Iterable[Octets]], spec: CodecSpec, num_elements: int, layout_digest: Digest, fragment: int
+) -> bytes:
+    """Return the frame of the chunks whose parts `split` returns. The density is checked before it is called."""
+    _check_spec(spec)
+
+    def planes(span: slice) -> list[_Plane]:
+        return [(part, _zstd.few_repeats) for part in split(span)]
+
+    return _write(planes, spec, num_elements, layout_digest, fragment)
+
+
+def _write(
+    planes: Callable[[slice], Iterable[_Plane]],
+    spec: CodecSpec,
+    num_elements: int,
+    layout_digest: Digest,
+    fragment: int,
+) -> bytes:
+    def compress(span: slice) -> list[bytes]:
+        return [zstd.compress(plane.data) if len(plane) else _EMPTY_PART for plane, zstd in planes(span)]
+
+    parts = [part for chunk in map_chunks(compress, num_elements) for part in chunk]
+    digest = bytes.fromhex(layout_digest)
     header = _HEADER.pack(
-        _MAGIC, CODECS[spec.name].frame_id, block, fragment, num_elements, num_parts, bytes.fromhex(layout_digest)
+        _MAGIC, CODECS[spec.name].frame_id, _header_block(spec), fragment, num_elements, len(parts), digest
     )
-    frame = io.BytesIO()  # write the parts directly: joining them at the end takes a tenth longer
-    frame.write(header + bytes(4 * num_parts))
-    part_bytes = [frame.write(zstd.compress(plane.data) if len(plane) else _EMPTY_PART) for plane, zstd in planes]
-    frame.seek(len(header))
-    frame.write(struct.pack(f"<{num_parts}I", *part_bytes))
-    return frame.getvalue()
+    return b"".join([header, struct.pack(f"<{len(parts)}I", *map(len, parts)), *parts])
 
 
 def decode(
@@ -175,8 +194,7 @@ def decode(
     opened = _open(frame, num_elements, layout_digest, fragment, spec)
     out = zero_vector(num_elements) if out is None else out
     values = writable(out, num_elements)
-    for index, start in enumerate(range(0, num_elements, CHUNK_ELEMENTS)):
-        _decode_chunk(opened, index, values[start : start + CHUNK_ELEMENTS])
+    map_chunks(lambda span: _decode_chunk(opened, span, values[span]), num_elements)
     return out
 
 
@@ -184,35 +202,36 @@ def decoded_chunks(frame: Bytes, *, num_elements: int, layout_digest: Digest, fr
     """Like `decode`, but yield the vector in chunks. Each chunk is overwritten by the next."""
     opened = _open(frame, num_elements, layout_digest, fragment, None)
     scratch: Floats = np.empty(min(CHUNK_ELEMENTS, num_elements), dtype=np.float32)
-    for index, start in enumerate(range(0, num_elements, CHUNK_ELEMENTS)):
-        chunk = scratch[: min(CHUNK_ELEMENTS, num_elements - start)]
-        _decode_chunk(opened, index, chunk)
+    for span in chunk_spans(num_elements):
+        chunk = scratch[: span.stop - span.start]
+        _decode_chunk(opened, span, chunk)
         yield torch.from_numpy(chunk)
 
 
 def sparse_chunks(frame: Bytes, *, num_elements: int, layout_digest: Digest, fragment: int) -> Iterator[SparseVector]:
     """Yield each chunk of a `sparse` frame as its nonzero values and their indices. Raises the errors of `decode`."""
-    return starmap(sparse.decode_chunk, sparse_parts(frame, num_elements, layout_digest, fragment))
+    read = open_sparse(frame, num_elements, layout_digest, fragment)
+    for span in chunk_spans(num_elements):
+        yield sparse.decode_chunk(*read(span))
 
 
-def sparse_parts(frame: Bytes, num_elements: int, layout_digest: Digest, fragment: int) -> Iterator[SparseParts]:
-    """Decompress a `sparse` frame. The caller must make the checks of `sparse.decode_chunk`."""
+def open_sparse(
+    frame: Bytes, num_elements: int, layout_digest: Digest, fragment: int
+) -> Callable[[slice], SparseParts]:
+    """Return a function that decompresses a chunk of a `sparse` frame, without the checks of `sparse.decode_chunk`."""
     opened = _open(frame, num_elements, layout_digest, fragment, None)
     if opened.header.codec != "sparse":
         raise FrameLayoutError(f"the frame uses the {opened.header.codec} codec, but sparse was expected")
-    for index in range(_num_chunks(num_elements)):
-        yield _sparse_parts(opened, index)
+    return partial(_sparse_parts, opened)
 
 
-def int4_chunks(frame: Bytes, num_elements: int, layout_digest: Digest, fragment: int) -> Iterator[Int4Chunk]:
-    """Decompress an `int4` frame. Raises the errors of `decode`, except that the caller must validate the codes."""
+def open_int4(frame: Bytes, num_elements: int, layout_digest: Digest, fragment: int) -> Callable[[slice], Int4Chunk]:
+    """Return a function that decompresses a chunk of an `int4` frame. The caller must validate the codes."""
     opened = _open(frame, num_elements, layout_digest, fragment, None)
-    if opened.header.codec != "int4" or opened.scales is None:
+    if opened.header.codec != "int4":
         raise FrameLayoutError(f"the frame uses the {opened.header.codec} codec, but int4 was expected")
     block = opened.header.block
-    per_chunk = CHUNK_ELEMENTS // block
-    for index, part in enumerate(opened.parts[1::2]):
-        yield _decompress(part), opened.scales[per_chunk * index : per_chunk * (index + 1)], block
+    return lambda span: (_decompress(opened.parts_of(span)[1]), opened.scales_of(span, block), block)
 
 
 def check_agreed(header: FrameHeader, specs: Sequence[CodecSpec]) -> None:
@@ -252,6 +271,15 @@ class _Opened:
     They are decoded before the values, because they are small and most invalid frames have an invalid scale.
     """
 
+    def parts_of(self, span: slice) -> list[_Section]:
+        per_chunk = CODECS[self.header.codec].parts
+        first = span.start // CHUNK_ELEMENTS * per_chunk
+        return self.parts[first : first + per_chunk]
+
+    def scales_of(self, span: slice, elements_per_scale: int) -> Floats:
+        assert self.scales is not None
+        return self.scales[span.start // elements_per_scale : (span.start + CHUNK_ELEMENTS) // elements_per_scale]
+
 
 def _open(frame: Bytes, num_elements: int, layout_digest: Digest, fragment: int, spec: CodecSpec | None) -> _Opened:
     view = memoryview(frame).cast("B")
@@ -265,9 +293,9 @@ def _open(frame: Bytes, num_elements: int, layout_digest: Digest, fragment: int,
     return _Opened(header, parts, _scales(parts[:: CODECS[header.codec].parts], CODECS[header.codec].qmax))
 
 
-def _decode_chunk(opened: _Opened, index: int, out: Floats) -> None:
-    header, per_chunk = opened.header, CODECS[opened.header.codec].parts
-    planes = opened.parts[per_chunk * index : per_chunk * (index + 1)]
+def _decode_chunk(opened: _Opened, span: slice, out: Floats) -> None:
+    header = opened.header
+    planes = opened.parts_of(span)
     if header.codec == "none":
         np.copyto(out.view(np.uint8), _decompress(planes[0]))
         quantize.check_finite(out, _scratch)
@@ -275,20 +303,16 @@ def _decode_chunk(opened: _Opened, index: int, out: Floats) -> None:
         high, low = map(_decompress, planes)
         quantize.values_from_planes(high, low, out, _scratch)
     elif header.codec == "sparse":
-        sparse.decode_chunk(*_sparse_parts(opened, index)).expand(out)
+        sparse.decode_chunk(*_sparse_parts(opened, span)).expand(out)
     else:
-        assert opened.scales is not None
-        first = CHUNK_ELEMENTS // header.block * index
-        quantize.values_from_codes(_codes(planes[1:], len(out)), opened.scales[first:], header.block, out)
+        scales = opened.scales_of(span, header.block)
+        quantize.values_from_codes(_codes(planes[1:], len(out)), scales, header.block, out)
 
 
-def _sparse_parts(opened: _Opened, index: int) -> SparseParts:
-    assert opened.scales is not None
-    size = min(CHUNK_ELEMENTS, opened.header.num_elements - index * CHUNK_ELEMENTS)
-    per_chunk = 2 * CHUNK_ELEMENTS // SPARSE_BLOCK
-    magnitudes = opened.scales[per_chunk * index : per_chunk * (index + 1)]
-    _, gaps, codes = opened.parts[3 * index : 3 * (index + 1)]
-    return magnitudes, _decompress(gaps), _decompress(codes), size, opened.header.block
+def _sparse_parts(opened: _Opened, span: slice) -> SparseParts:
+    _, gaps, codes = opened.parts_of(span)
+    magnitudes = opened.scales_of(span, SPARSE_BLOCK // 2)
+    return magnitudes, _decompress(gaps), _decompress(codes), span.stop - span.start, opened.header.block
 
 
 def _planes(values: Floats, spec: CodecSpec, revision: int) -> Iterator[_Plane]:

@@ -84,7 +84,7 @@ def test_frames_and_decoded_values_have_the_same_bits(size, block):
     expected = codec.decode(frame, num_elements=size, layout_digest=DIGEST, fragment=0)
     assert decoded.numpy().tobytes() == expected.numpy().tobytes()
     norm = float(expected[size // 3 :].double().norm())
-    assert fused.PackedDelta(frame, shape).norm(slice(size // 3, size)) == pytest.approx(norm, rel=1e-9, abs=0)
+    assert fused.PackedDelta(frame, shape).norms([slice(size // 3, size)]) == pytest.approx([norm], rel=1e-9, abs=0)
 
 
 def varied(seed):
@@ -117,7 +117,8 @@ def test_sparse_frames_and_decoded_values_have_the_same_bits(density):
         assert decoded.numpy().tobytes() == expected.numpy().tobytes(), seed
         delta, random = fused.PackedDelta(frame, shape), np.random.default_rng(seed)
         for where in (slice(*sorted(random.integers(len(vector) + 1, size=2).tolist())) for _ in range(4)):
-            assert delta.norm(where) == pytest.approx(float(expected[where].double().norm()), rel=1e-9, abs=0), seed
+            norm = float(expected[where].double().norm())
+            assert delta.norms([where]) == pytest.approx([norm], rel=1e-9, abs=0), seed
 
 
 def test_damaged_sparse_chunks_get_the_same_answer_from_both(use_kernels):
@@ -130,7 +131,7 @@ def test_damaged_sparse_chunks_get_the_same_answer_from_both(use_kernels):
         at = random.choice([0, len(parts[which]), random.integers(len(parts[which]) + 1)])
         octets = random.choice([0, 1, 255, random.integers(256)], random.integers(2)).astype(np.uint8)
         parts[which] = np.concatenate((parts[which][: max(0, at - random.integers(2))], octets, parts[which][at:]))
-        frame = codec.sparse_frame([parts], spec, 9000, layout.digest, 0)
+        frame = codec.sparse_frame(lambda _, parts=parts: parts, spec, 9000, layout.digest, 0)
         for on in (False, True):
             use_kernels(on)
             try:
@@ -156,7 +157,7 @@ def test_a_value_that_is_not_finite_is_refused(value):
 def test_codes_that_no_encoder_writes_are_refused_by_both(position, octet):
     packed = np.full(50, 0x88, dtype=np.uint8)
     packed[position] = octet
-    frame = codec.int4_frame([(packed, np.ones(2, dtype=np.float32), 64)], 64, 99, DIGEST, 0)
+    frame = codec.int4_frame(lambda _: (packed, np.ones(2, dtype=np.float32), 64), 64, 99, DIGEST, 0)
     with pytest.raises(FrameError):
         codec.decode(frame, num_elements=99, layout_digest=DIGEST, fragment=0)
     with pytest.raises(FrameError):

@@ -15,6 +15,7 @@ from geo_diloco.config import PeerConfig
 from geo_diloco.node.control import volunteer
 from geo_diloco.node.machine.hardware import set_threads
 from geo_diloco.node.machine.memory import available_memory, memory_remedy, total_memory
+from geo_diloco.numerics import parallel
 from geo_diloco.runtime import cgroups
 
 LIMITED = {
@@ -69,6 +70,7 @@ def threads(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[int]:
     monkeypatch.setattr(psutil, "virtual_memory", lambda: SimpleNamespace(total=32 * 10**9, available=30 * 10**9))
     monkeypatch.setattr(torch, "get_num_threads", lambda: counts[-1])
     monkeypatch.setattr(torch, "set_num_threads", counts.append)
+    monkeypatch.setattr(parallel, "_limit", 1)
     monkeypatch.setattr(volunteer, "lower_priority", lambda: True)
     monkeypatch.delenv("OMP_NUM_THREADS")
     monkeypatch.delenv("MKL_NUM_THREADS")
@@ -99,6 +101,17 @@ def test_without_limits_the_host_counts(name: str, threads: list[int]) -> None:
     assert (threads, cgroups.num_processors()) == ([64], 64)
     assert (total_memory(), available_memory()) == (32 * 10**9, 30 * 10**9)
     assert "larger machine" in memory_remedy()
+
+
+@pytest.mark.parametrize(
+    ("wanted", "trains_on", "limit"),
+    [(0, None, 4), (2, None, 2), (8, None, 4), (0, "cuda", 3), (1, "cuda", 1), (0, "cpu", 1)],
+)
+def test_merges_take_the_cores_that_training_leaves(wanted: int, trains_on: str | None, limit: int) -> None:
+    mount("0::/", {"cpu.max": "400000 100000"})
+    set_threads(wanted, torch.device(trains_on) if trains_on else None)
+    with parallel.reserve_threads(64) as granted:
+        assert granted == limit
 
 
 def test_a_chosen_thread_count_overrides_the_quota(threads: list[int], monkeypatch: pytest.MonkeyPatch) -> None:
