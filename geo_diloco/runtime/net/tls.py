@@ -37,6 +37,8 @@ Reading an upload packet by packet would take more CPU time than merging the con
 """
 _FEED_BYTES = 17 << 10
 """The size of the slices passed to OpenSSL, whose memory buffers never shrink. One holds the largest record."""
+_FAST_ENCRYPTED_BYTES = 4 * FAST_RECORD_BYTES
+"""What OpenSSL encrypts in one call for a fast connection. Each call may have to wait for the interpreter lock."""
 _HANDSHAKE_RECORD = b"\x16"
 _NOT_TLS = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE")
 """OpenSSL's error reasons for a response that is not TLS, before and since version 3.2."""
@@ -200,7 +202,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         if self._raw.is_closing():
             return
         view = memoryview(data).cast("B")
-        size = FAST_RECORD_BYTES if self.speed.is_fast else RECORD_BYTES
+        size = _FAST_ENCRYPTED_BYTES if self.speed.is_fast else RECORD_BYTES
         records = []
         for start in range(0, len(view), size):
             self._tls.write(view[start : start + size])
