@@ -231,7 +231,7 @@ def main() -> None:
     with (
         multiprocessing.get_context("fork").Pool(args.learners) as learners,  # forks before there are threads
         kept_folder(args.keep, prefix="geo-diloco-cost-") as folder,
-        Children(folder, settings={"port_mapping": "false"}) as children,
+        Children(folder, settings={"port_mapping": "false", "dht_host": "none"}) as children,
     ):
         (folder / "run.toml").write_text(toml_from_manifest(manifest), "utf-8")
         flags = f"--run-dir={folder / 'founder'}", f"--threads={args.threads}", "--host=127.0.0.1", "--port=0"
