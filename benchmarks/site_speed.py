@@ -85,15 +85,16 @@ def emulate_device() -> None:
         time.sleep(states.shape[:2].numel() * LAYER_S_PER_TOKEN)
         return states
 
-    def optimizer_step(model: torch.nn.Module, optimizer: torch.optim.Optimizer, **_: object) -> bool:
+    def optimizer_step(optimizer: torch.optim.Optimizer, **_: object) -> bool:
         nonlocal steps
         due = time.monotonic() + STEP_S
+        parameters = builtin.trained_parameters(optimizer)
         if not steps:  # checkpoints must hold the optimizer's state
-            for each in model.parameters():
+            for each in parameters:
                 each.grad = torch.ones_like(each)
             optimizer.step()
             optimizer.zero_grad()
-        for weight in map(local_part, list(model.parameters())[steps % CHANGED_EVERY :: CHANGED_EVERY]):
+        for weight in map(local_part, parameters[steps % CHANGED_EVERY :: CHANGED_EVERY]):
             weight.add_(noise[steps : steps + weight.numel()].view_as(weight))
         steps += 1
         time.sleep(max(0.0, due - time.monotonic()))

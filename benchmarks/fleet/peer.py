@@ -86,7 +86,7 @@ class Device:
         program.peer_config_from = lambda settings: peer_config_from(settings | own_copy)
         make_passes = builtin._make_passes
 
-        def when_all_are_ready(peer: Any, own: Any, precision: Any) -> Any:
+        def when_all_are_ready(peer: Any, own: Any, *others: Any) -> Any:
             """Ten processes on two cores would take seconds for the imports of their first passes."""
             builtin.training_loss(own.model, torch.zeros(1, 8, dtype=torch.long)).backward()
             own.model.zero_grad(set_to_none=True)
@@ -96,7 +96,7 @@ class Device:
             self._wait_for("go")
             self._seconds_per_token = self.slowness * float((self.home / "go").read_text())
             self._is_warm = True
-            return make_passes(peer, own, precision)
+            return make_passes(peer, own, *others)
 
         builtin._make_passes = when_all_are_ready
         program.main()

@@ -56,7 +56,7 @@ def measure(arm: str, seed: int, rows: torch.Tensor, unseen: torch.Tensor) -> fl
             for group in optimizer.param_groups:
                 group["lr"] = inner.learning_rate * min(1, (step + 1) / (inner.warmup_steps + 1)) * (1 - step / STEPS)
             loss = training_loss(model, as_batch(rows[chosen], data), z_loss=inner.z_loss)
-            inner_step(model, optimizer, loss, gradient_clip=inner.gradient_clip)
+            inner_step(optimizer, loss, gradient_clip=inner.gradient_clip)
     with torch.no_grad():
         return fmean(next_token_loss(model.eval(), some).item() for some in unseen.split(16))
 

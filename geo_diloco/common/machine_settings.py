@@ -163,7 +163,7 @@ class MachineSettings(_Model):
     )
     quantize_base: bool = _speed(False, "Keep a LoRA run's base model in 4 bits. [default: if needed]", scope="learner")
     compile: bool = _speed(
-        False, "Compile each layer, which makes the first step slow. [default: off]", scope="learner"
+        False, "Compile the model, which delays the first step. [default: on a GPU, if it helps]", scope="learner"
     )
     resource_check: bool = _speed(
         True,

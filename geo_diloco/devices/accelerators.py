@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import platform
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
 import torch
@@ -72,6 +74,17 @@ def has_fused_attention(device: torch.device, dtype: torch.dtype) -> bool:
 def has_flash_attention(device: torch.device, dtype: torch.dtype) -> bool:
     """Whether training gets the FlashAttention kernel of CUDA or ROCm."""
     return device.type == accelerator_type() == "cuda" and cuda.can_use_flash_attention(_attention_call(device, dtype))
+
+
+@contextmanager
+def attention_for_any_length() -> Iterator[None]:
+    """Leave out cuDNN's attention, which builds and keeps a plan for each length. Generation has many."""
+    was_enabled = cuda.cudnn_sdp_enabled()  # type: ignore[no-untyped-call]
+    cuda.enable_cudnn_sdp(False)
+    try:
+        yield
+    finally:
+        cuda.enable_cudnn_sdp(was_enabled)
 
 
 def _attention_call(device: torch.device, dtype: torch.dtype) -> Any:

@@ -102,16 +102,44 @@ def host_buffer(num_elements: int, device: torch.device) -> Tensor:
     return zero_vector(num_elements)
 
 
+def upload(tensor: Tensor, device: torch.device) -> Tensor:
+    """Copy a small host tensor to the device. On CUDA, an ordinary copy would wait for all the work before it."""
+    if device.type == "cuda" and tensor.is_cpu:
+        return tensor.pin_memory().to(device, non_blocking=True)
+    return tensor.to(device)
+
+
+def queued_work(device: torch.device) -> Wait:
+    """Return a function that waits for the computation that has been queued so far."""
+    if not has_streams(device):
+        return lambda: None
+    return partial(_wait, {device: _record(device_module(device).current_stream(device), device)})
+
+
 def copy_to_host(pairs: Iterable[tuple[Tensor, Tensor]]) -> Wait:
     """Start copying each (tensor, host) pair. Later writes to the tensors do not affect the result."""
     events = {}
+    deferred: list[tuple[Tensor, Tensor, Any]] = []
     for tensor, host in pairs:
-        if has_streams(tensor.device):
-            with suppress(torch.OutOfMemoryError):
-                events[tensor.device] = _download(tensor, host)
-                continue
-        host.copy_(tensor)
-    return partial(_wait, events)
+        if (snapshot := _snapshot(tensor)) is None:
+            host.copy_(tensor)
+            continue
+        taken = _record(device_module(tensor.device).current_stream(tensor.device), tensor.device)
+        if (
+            tensor.is_cuda and not host.is_pinned()
+        ):  # such a copy blocks its thread, so it is left to the one that waits
+            deferred.append((snapshot, host, taken))
+        else:
+            events[tensor.device] = _download(snapshot, host, taken, side_stream(tensor.device, "transfers"))
+
+    def wait() -> None:
+        while deferred:
+            device = deferred[-1][0].device
+            select_device(device)
+            _wait({device: _download(*deferred.pop(), side_stream(device, "slow transfers"))})
+        _wait(events)
+
+    return wait
 
 
 def add_from_host(pairs: Iterable[tuple[Tensor, Tensor]]) -> Wait:
@@ -138,19 +166,25 @@ def _is_refused_allocation(error: RuntimeError, device: torch.device) -> bool:
     return isinstance(error, torch.OutOfMemoryError) if has_streams(device) else is_out_of_memory(error)
 
 
-def _download(tensor: Tensor, host: Tensor) -> Any:
-    side, module = _side_stream(tensor.device), device_module(tensor.device)
-    snapshot = tensor.to(torch.float32, copy=True, memory_format=torch.contiguous_format)
-    side.wait_stream(module.current_stream(tensor.device))
-    with module.stream(side):
+def _snapshot(tensor: Tensor) -> Tensor | None:
+    """Return a copy on the same device, or None if that has no streams or no room."""
+    if has_streams(tensor.device):
+        with suppress(torch.OutOfMemoryError):
+            return tensor.to(torch.float32, copy=True, memory_format=torch.contiguous_format)
+    return None
+
+
+def _download(snapshot: Tensor, host: Tensor, taken: Any, stream: Any) -> Any:
+    stream.wait_event(taken)
+    with device_module(snapshot.device).stream(stream):
         host.copy_(snapshot, non_blocking=True)
-    snapshot.record_stream(side)  # keeps the allocator from reusing it during the copy
-    return _record(side, tensor.device)
+    snapshot.record_stream(stream)  # keeps the allocator from reusing it during the copy
+    return _record(stream, snapshot.device)
 
 
 def _upload_and_add(tensor: Tensor, host: Tensor) -> Any:
     module = device_module(tensor.device)
-    side, current = _side_stream(tensor.device), module.current_stream(tensor.device)
+    side, current = side_stream(tensor.device, "transfers"), module.current_stream(tensor.device)
     with module.stream(side):
         values = host.to(tensor.device, non_blocking=True)
     current.wait_stream(side)
@@ -160,7 +194,8 @@ def _upload_and_add(tensor: Tensor, host: Tensor) -> Any:
 
 
 @cache
-def _side_stream(device: torch.device) -> Any:
+def side_stream(device: torch.device, purpose: str) -> Any:
+    """Return the one stream for this purpose. torch has only 32, and hands them out in turn."""
     return device_module(device).Stream(device)
 
 

@@ -53,6 +53,8 @@ class TrainingState:
         self.saved = SavedState(model, self.optimizers, self.masters)
         self.has_own_schedule = False
         """Whether the script has taken over a learning rate."""
+        self.release_caches: Callable[[], None] = lambda: None
+        """Frees what the loop keeps on the accelerator besides this state."""
         persistent = {id(tensor) for tensor in model.state_dict(keep_vars=True).values()}
         self._initial_buffers = {
             name: buffer.detach().to("cpu", copy=True)
@@ -150,6 +152,7 @@ class TrainingState:
 
     def offload(self) -> bool:
         """Move the state off the accelerator. Returns False if some of it did not fit."""
+        self.release_caches()
         release_layers(self.model)
         self._offload = self._offload or Offload(self.model, *self.optimizers, masters=self.tensors)
         return self._offload.to_host()

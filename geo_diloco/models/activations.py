@@ -83,7 +83,8 @@ def _fake_tensor_mode() -> AbstractContextManager[object] | None:
     try:
         from torch._subclasses.fake_tensor import FakeTensorMode
 
-        return FakeTensorMode(allow_non_fake_inputs=True)
+        mode: AbstractContextManager[object] = FakeTensorMode(allow_non_fake_inputs=True)
+        return mode
     except (ImportError, TypeError):
         warnings.warn(
             "memory estimates are rough with this version of torch; install the version in constraints.txt",

@@ -8,12 +8,17 @@ from that mask once per pass, so a mask of any other form, such as that of a sho
             . . 1 . .       offsets  0 2 5
             . . 1 1 .
             . . 1 1 1
+
+Reading a mask waits for the device, which neither a compiled layer nor a CUDA graph may do. Within `known_examples`,
+transformers therefore builds no mask, and passes a `StandInMask` to the layers instead.
 """
 
 from __future__ import annotations
 
 import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import cache, lru_cache, partial
 from itertools import accumulate
@@ -24,6 +29,7 @@ from torch import Tensor, nn
 
 from geo_diloco.common.observability import one_line
 from geo_diloco.devices.accelerators import compute_dtype, has_flash_attention, has_fused_attention
+from geo_diloco.devices.graphs import is_recording
 from geo_diloco.devices.memory import is_out_of_memory
 
 _ENABLED = "geo_diloco_attention"
@@ -38,12 +44,37 @@ TOLERANCE = 0.05
 class ExampleBounds:
     """The examples of a batch whose rows are laid end to end."""
 
-    lengths: list[int]
     offsets: Tensor
+    longest: int
+    lengths: list[int] | None = None
+    """None if only the device knows them."""
+    window: int | None = None
+    """How many tokens each one sees, with itself. Only `_flash` implements it."""
 
     @classmethod
     def of(cls, lengths: list[int], device: torch.device) -> ExampleBounds:
-        return cls(lengths, torch.tensor([0, *accumulate(lengths)], dtype=torch.int32, device=device))
+        return cls(torch.tensor([0, *accumulate(lengths)], dtype=torch.int32, device=device), max(lengths), lengths)
+
+
+class StandInMask:
+    """A causal mask within examples. It is no tensor, so a model that computes with its mask fails visibly."""
+
+    def __init__(self, offsets: Tensor | None, window: int | None = None) -> None:
+        """Without `offsets`, each row is one example."""
+        self.offsets = offsets
+        self.window = window
+
+    def dense(self, rows: int, length: int) -> Tensor | None:
+        """Return the mask that transformers would build."""
+        if self.offsets is None:
+            return None
+        places = torch.arange(rows * length, device=self.offsets.device, dtype=torch.int32).view(rows, 1, length, 1)
+        numbers = (places >= self.offsets).sum(dim=3, keepdim=True)
+        distances = places - places.mT
+        return (numbers == numbers.mT) & (distances >= 0) & (distances < (self.window or length))
+
+
+_known: ContextVar[StandInMask | None] = ContextVar("known_examples", default=None)
 
 
 @dataclass
@@ -66,9 +97,42 @@ def use_fast_attention(model: nn.Module) -> None:
         setattr(layer, _ENABLED, True)
 
 
+def takes_stand_in_masks(model: nn.Module) -> bool:
+    """Whether a model leaves its masks to our attention. One that supports FlashAttention must work without them."""
+    decoder = getattr(model, "get_decoder", lambda: model)()  # without a vision tower, which text does not reach
+    layers = [each for each in decoder.modules() if hasattr(each, "is_causal")]
+    is_ours = all(each.is_causal is True and hasattr(each, _ENABLED) for each in layers)
+    return bool(layers) and is_ours and bool(getattr(decoder, "_supports_flash_attn", False))
+
+
+@contextmanager
+def known_examples(offsets: Tensor | None) -> Iterator[None]:
+    """Declare the examples of the forward passes in this block. Any padding must be at the end of its row."""
+    token = _known.set(StandInMask(offsets))
+    try:
+        yield
+    finally:
+        _known.reset(token)
+
+
+def _make_mask(standard: Callable[..., Any], **options: Any) -> Any:
+    known = _known.get()
+    if known is None or options.get("use_vmap"):  # the model has added a rule of its own
+        return standard(**options)
+    length, window = options["q_length"], options.get("local_size")
+    if window is None or window >= length:
+        return known
+    if window != getattr(options["config"], "sliding_window", None):  # attention in chunks
+        return standard(**options)
+    if known.offsets is not None:
+        return StandInMask(known.offsets, window)
+    ends = torch.arange(options["batch_size"] + 1, dtype=torch.int32, device=options["device"])
+    return StandInMask(length * ends, window)
+
+
 @cache
 def _register() -> None:
-    from transformers import AttentionInterface
+    from transformers import AttentionInterface, AttentionMaskInterface
 
     standard = AttentionInterface()["sdpa"]
     fast = partial(_attend, standard)
@@ -78,6 +142,7 @@ def _register() -> None:
         return attend(layer, *args, **kwargs)
 
     AttentionInterface.register("sdpa", choose)
+    AttentionMaskInterface.register("sdpa", partial(_make_mask, AttentionMaskInterface()["sdpa"]))
 
 
 def _attend(
@@ -86,25 +151,24 @@ def _attend(
     query: Tensor,
     key: Tensor,
     value: Tensor,
-    attention_mask: Tensor | None,
+    attention_mask: Tensor | StandInMask | None,
     *args: Any,
     **options: Any,
 ) -> Any:
     """Compute what `standard` does, from tensors of shape [rows, heads, length, width]."""
     dtype = compute_dtype(query)
     changes_scores = bool(args) or any(_is_set(options.get(name)) for name in _SCORE_OPTIONS)
-    is_compiled = torch.compiler.is_compiling()  # a graph cannot depend on the examples, so it keeps the dense mask
-    examples = None if changes_scores or is_compiled else _examples_of(attention_mask, query)
-    if examples is not None and len(examples.lengths) == len(query):
+    rows, _, length, _ = query.shape
+    examples = None if changes_scores else _examples_of(attention_mask, rows, length)
+    if examples is not None and examples.lengths is not None and len(examples.lengths) == rows:
         attention_mask = None
         options["is_causal"] = True
-    elif examples is not None:
-        shapes = tuple((each.shape[1], each.shape[3]) for each in (query, key, value))
-        kernel = packed_kernel(query.device, dtype, shapes)
-        if kernel is not None:
-            queries, keys, values = (each.transpose(1, 2).flatten(0, 1).to(dtype) for each in (query, key, value))
-            output = kernel(queries, keys, values, examples, options.get("scaling"))
-            return torch.unflatten(output, 0, (len(query), -1)), None
+    elif examples is not None and (kernel := _kernel_for(examples, dtype, query, key, value)) is not None:
+        queries, keys, values = (each.transpose(1, 2).flatten(0, 1).to(dtype) for each in (query, key, value))
+        output = kernel(queries, keys, values, examples, options.get("scaling"))
+        return torch.unflatten(output, 0, (rows, -1)), None
+    if isinstance(attention_mask, StandInMask):
+        attention_mask = attention_mask.dense(rows, length)
     if attention_mask is None and not _takes_grouped_heads(query.device, dtype):
         key = _with_heads_of(query, key)
         value = _with_heads_of(query, value)
@@ -119,11 +183,10 @@ def _is_set(option: object) -> bool:
 _has_flash = lru_cache(maxsize=16)(has_flash_attention)
 
 
+@torch.compiler.assume_constant_result  # type: ignore[untyped-decorator]
 def _takes_grouped_heads(device: torch.device, dtype: torch.dtype) -> bool:
     """Among CUDA's fused kernels only FlashAttention does. Without it, grouped heads get the quadratic kernel."""
-    if device.type != "cuda":
-        return True
-    return not torch.compiler.is_compiling() and _has_flash(device, dtype)  # a graph must not hold the probe
+    return device.type != "cuda" or _has_flash(device, dtype)
 
 
 def _with_heads_of(query: Tensor, grouped: Tensor) -> Tensor:
@@ -131,10 +194,13 @@ def _with_heads_of(query: Tensor, grouped: Tensor) -> Tensor:
     return grouped if repeats == 1 else grouped.repeat_interleave(repeats, dim=1)
 
 
-def _examples_of(mask: Tensor | None, query: Tensor) -> ExampleBounds | None:
+def _examples_of(mask: Tensor | StandInMask | None, rows: int, length: int) -> ExampleBounds | None:
     """Return the examples that a mask separates. All layers get the same mask, which keeps the answer."""
-    rows, _, length, _ = query.shape
-    if mask is None or mask.dtype != torch.bool or mask.shape != (rows, 1, length, length):
+    if isinstance(mask, StandInMask):
+        return None if mask.offsets is None else ExampleBounds(mask.offsets, length, window=mask.window)
+    if mask is None or torch.compiler.is_compiling():
+        return None
+    if mask.dtype != torch.bool or mask.shape != (rows, 1, length, length) or is_recording():
         return None
     if not hasattr(mask, _EXAMPLES):
         setattr(mask, _EXAMPLES, _read_examples(mask[:, 0]))
@@ -154,6 +220,24 @@ def _read_examples(mask: Tensor) -> ExampleBounds | None:
     starts = is_start.cpu().flatten().nonzero().flatten()
     lengths = starts.diff(append=torch.tensor([is_start.numel()]))
     return ExampleBounds.of(lengths.tolist(), mask.device)
+
+
+def _kernel_for(examples: ExampleBounds, dtype: torch.dtype, *inputs: Tensor) -> PackedKernel | None:
+    device = inputs[0].device
+    shapes = tuple((int(each.shape[1]), int(each.shape[3])) for each in inputs)
+    if examples.lengths is not None:
+        return packed_kernel(device, dtype, shapes)
+    is_flash, is_memory_efficient = _fused_choice(device, dtype, shapes)
+    if is_flash:
+        return _flash
+    return _memory_efficient if is_memory_efficient and examples.window is None else None
+
+
+@torch.compiler.assume_constant_result  # type: ignore[untyped-decorator]
+def _fused_choice(device: torch.device, dtype: torch.dtype, shapes: tuple[tuple[int, int], ...]) -> tuple[bool, bool]:
+    """Give the result of `packed_kernel` as constants, so that a compiled graph does not hold its probe."""
+    kernel = packed_kernel(device, dtype, shapes)
+    return kernel is _flash, kernel is _memory_efficient
 
 
 @lru_cache(maxsize=16)
@@ -202,18 +286,27 @@ def _check_kernel(
 
 def _each_example(query: Tensor, key: Tensor, value: Tensor, examples: ExampleBounds, scale: float | None) -> Tensor:
     """Make one call per example. On a GPU with fused kernels, so many launches would cost more than they save."""
+    assert examples.lengths is not None
     attend = partial(nn.functional.scaled_dot_product_attention, is_causal=True, scale=scale, enable_gqa=True)
     parts = [each[None].transpose(1, 2).split(examples.lengths, dim=2) for each in (query, key, value)]  # type: ignore[no-untyped-call]
-    return torch.cat([output.squeeze(0).transpose(0, 1) for output in map(attend, *parts, strict=True)])
+    return torch.cat([attend(*each).squeeze(0).transpose(0, 1) for each in zip(*parts, strict=True)])
 
 
 def _flash(query: Tensor, key: Tensor, value: Tensor, examples: ExampleBounds, scale: float | None) -> Tensor:
-    from torch.nn.attention.varlen import varlen_attn  # older versions of torch lack it
-
-    longest = max(examples.lengths)
-    bounds = (examples.offsets, examples.offsets, longest, longest)
-    output = varlen_attn(query, key, value, *bounds, scale=scale, window_size=(-1, 0), enable_gqa=True)
-    assert isinstance(output, Tensor)
+    """Its operator is private, and `_check_kernel` guards it. `varlen_attn` takes no grouped heads in torch 2.11."""
+    bounds = (examples.offsets, examples.offsets, examples.longest, examples.longest)
+    output: Tensor = torch.ops.aten._flash_attention_forward(
+        query,
+        key,
+        value,
+        *bounds,
+        dropout_p=0.0,
+        is_causal=True,
+        return_debug_mask=False,
+        scale=scale,
+        window_size_left=None if examples.window is None else examples.window - 1,
+        window_size_right=None if examples.window is None else 0,
+    )[0]
     return output
 
 
@@ -228,8 +321,8 @@ def _memory_efficient(
         bias=None,
         cu_seqlens_q=examples.offsets,
         cu_seqlens_k=examples.offsets,
-        max_seqlen_q=max(examples.lengths),
-        max_seqlen_k=max(examples.lengths),
+        max_seqlen_q=examples.longest,
+        max_seqlen_k=examples.longest,
         dropout_p=0.0,
         custom_mask_type=1,  # causal
         compute_log_sumexp=torch.is_grad_enabled(),

@@ -18,6 +18,7 @@ from torch import Tensor
 
 from geo_diloco.common.observability import one_line, printable
 from geo_diloco.data.chat.prompting import Prompting
+from geo_diloco.devices.accelerators import attention_for_any_length
 from geo_diloco.devices.memory import is_out_of_memory
 from geo_diloco.errors import DataError, ModelError
 from geo_diloco.manifest import ModelSpec
@@ -84,7 +85,13 @@ class ChatModel:
     def generate(self, tokens: Tensor, mask: Tensor, count: int, **options: Any) -> Any:
         """Add up to `count` tokens to each row, and return the sequences with their cache."""
         options |= greedy_options(self.model, count) | {"return_dict_in_generate": True, "cache_implementation": None}
-        with self.context(), self.precision(), torch.inference_mode(), no_progress_bar(quiet=True):
+        with (
+            self.context(),
+            self.precision(),
+            torch.inference_mode(),
+            no_progress_bar(quiet=True),
+            attention_for_any_length(),
+        ):
             return self.model.generate(input_ids=tokens, attention_mask=mask, **options)
 
     @cached_property

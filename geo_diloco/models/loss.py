@@ -15,7 +15,7 @@ from weakref import WeakKeyDictionary
 import torch
 from torch import Tensor, nn
 
-from geo_diloco.data.chat.batch import IGNORED, Batch, MaskedBatch, model_inputs
+from geo_diloco.data.chat.batch import IGNORED, Batch, MaskedBatch, StagedBatch, label_places, model_inputs
 from geo_diloco.devices.accelerators import compute_dtype
 from geo_diloco.models.frozen import HALF, FrozenLinear, project, project_back
 from geo_diloco.numerics.parameters import COMPILED
@@ -24,6 +24,8 @@ VOCABULARY_MIN = 1025
 """The smallest vocabulary for which the loss is sliced. Below it, logits are no larger than a layer's activations."""
 CPU_LOGITS_MAX = 1 << 22
 DEVICE_LOGITS_MAX = 1 << 26
+FUSED_LOGITS_MAX = 1 << 28
+"""A fused slice makes no float32 copies, so it can be larger, which the products need to fill a GPU."""
 POSITIONS_MIN = 128
 """The fewest positions per slice. With fewer, the output layer would be limited by memory bandwidth."""
 
@@ -55,23 +57,33 @@ class _LossOptions(NamedTuple):
     keeps_gradients: bool = False
     """Whether the gradients of all logits are kept, so that one product gives that of the output layer."""
     z_loss: float = 0.0
+    fused: SliceLoss | None = None
 
 
+type SliceLoss = Callable[[Tensor, Tensor, _OutputRule, float, bool, Tensor | None], tuple[Tensor, Tensor]]
 _rules: WeakKeyDictionary[nn.Module, dict[object, _OutputRule | None]] = WeakKeyDictionary()
 
 
-def slice_length(vocabulary: int, *, on_cpu: bool) -> int:
+def slice_length(vocabulary: int, *, on_cpu: bool, is_fused: bool = False) -> int:
     """Return the number of positions whose logits exist at once."""
+    if is_fused and not on_cpu:
+        return POSITIONS_MIN * max(1, FUSED_LOGITS_MAX // vocabulary // POSITIONS_MIN)
     return max(POSITIONS_MIN, (CPU_LOGITS_MAX if on_cpu else DEVICE_LOGITS_MAX) // vocabulary)
 
 
 def next_token_loss(
-    model: nn.Module, batch: Batch, options: Mapping[str, bool], hits: list[Tensor] | None = None, z_loss: float = 0.0
+    model: nn.Module,
+    batch: Batch | StagedBatch,
+    options: Mapping[str, bool],
+    hits: list[Tensor] | None = None,
+    z_loss: float = 0.0,
+    fused: SliceLoss | None = None,
 ) -> Any:
     """Return what `model(**model_inputs(batch), **options).loss` would, or None if the output has no loss.
 
     A model whose loss cannot be reproduced in slices computes it itself. `hits` gets tensors that say for each label,
     in order, whether it was the likeliest token. `z_loss` adds that multiple of the logits' mean squared log-sum-exp.
+    `fused` is `slice_loss`, compiled.
     """
     inputs, head = model_inputs(batch), _output_layer(model)
     if head is None or (rule := _rule_of(model, head, options)) is None:
@@ -81,8 +93,8 @@ def next_token_loss(
         loss = getattr(output, "loss", None)
         if not z_loss or loss is None:
             return loss
-        normalisers, _ = _labelled(output.logits.float().logsumexp(dim=-1), inputs["labels"], batch)
-        return loss + z_loss * normalisers.square().mean()
+        normalisers, targets = _labelled(output.logits.float().logsumexp(dim=-1), inputs["labels"], batch)
+        return loss + z_loss * (normalisers.square() * (targets != IGNORED)).sum() / _count_labels(targets)
     labels, hidden = inputs.pop("labels"), []
 
     def keep_input(states: Tensor) -> Tensor:
@@ -95,8 +107,8 @@ def next_token_loss(
         tensors = (states, layer.weight, layer.bias, rows)
         trains = torch.is_grad_enabled()
         keeps_gradients = trains and layer.weight.requires_grad and _may_keep_gradients(model, states)
-        settings = _LossOptions(rule, ids, trains, hits, keeps_gradients, z_loss)
-        loss = _SlicedCrossEntropy.apply(*tensors, targets, settings)  # type: ignore[no-untyped-call]
+        settings = _LossOptions(rule, ids, trains, hits, keeps_gradients, z_loss, fused)
+        loss = _SlicedCrossEntropy.apply(*tensors, targets, settings)
         return {"loss": rule.with_balancing(loss, output)}
 
     # The hook runs before FSDP's, which frees the output layer and looks for the tensors to backpropagate from.
@@ -140,14 +152,20 @@ def _parts_of(head: Any) -> tuple[Any, Tensor | None, list[int]]:
     return tokens.base_layer, tokens.trainable_tokens_delta["default"], tokens.token_indices["default"]
 
 
-def _labelled(states: Tensor, labels: Tensor, batch: Batch) -> tuple[Tensor, Tensor]:
-    """Return the states that predict a label, and those labels. The search runs on the host's copy of the batch."""
-    if not isinstance(batch, MaskedBatch):
+def _labelled(states: Tensor, labels: Tensor, batch: Batch | StagedBatch) -> tuple[Tensor, Tensor]:
+    """Return the states that predict a label, and those labels. A staged batch pads them with `IGNORED`."""
+    if isinstance(batch, Tensor):
         return states[:, :-1].flatten(0, 1), labels[:, 1:].flatten()
-    is_label = batch.to(torch.device("cpu")).inputs()["labels"] != IGNORED
-    is_label[:, 0] = False
-    places = is_label.flatten().nonzero().flatten().to(states.device)
-    return states.flatten(0, 1).index_select(0, places - 1), labels.flatten().index_select(0, places)
+    if isinstance(batch, MaskedBatch):  # the search runs on the host's copy
+        places = label_places(batch.to(torch.device("cpu")).inputs()["labels"]).to(states.device)
+    else:
+        places = batch.places
+    targets = labels.flatten().index_select(0, places).masked_fill(places == 0, IGNORED)
+    return states.flatten(0, 1).index_select(0, (places - 1).clamp(min=0)), targets
+
+
+def _count_labels(targets: Tensor) -> Tensor:
+    return (targets != IGNORED).sum().clamp(min=1)
 
 
 def _rule_of(model: nn.Module, head: nn.Linear, options: Mapping[str, bool]) -> _OutputRule | None:
@@ -205,16 +223,18 @@ class _SlicedCrossEntropy(torch.autograd.Function):
         targets: Tensor,
         options: _LossOptions,
     ) -> Tensor:
-        _, own_ids, trains, hits, keeps_gradients, _ = options
-        dtype, count = compute_dtype(states), max(1, len(targets))
+        rule, own_ids, trains, hits, keeps_gradients, z_loss, fused = options
+        dtype = compute_dtype(states)
+        count = _count_labels(targets)
         of_states, of_weight, of_bias, of_own_rows = ctx.gradients = [
             torch.zeros_like(each, dtype=torch.float32) if trains and each is not None and each.requires_grad else None
             for each in (states, None if keeps_gradients else weight, bias, own_rows)
         ]
         of_logits = states.new_empty((len(targets), len(weight)), dtype=dtype) if keeps_gradients else None
         ctx.kept = None if of_logits is None else (of_logits, states.detach())
-        ctx.factor = options.rule.scale / count  # applied in float32 later, so that float16 does not underflow
-        total, length = states.new_zeros((), dtype=torch.float32), slice_length(len(weight), on_cpu=states.is_cpu)
+        ctx.factor = rule.scale / count  # applied in float32 later, so that float16 does not underflow
+        total = states.new_zeros((), dtype=torch.float32)
+        length = slice_length(len(weight), on_cpu=states.is_cpu, is_fused=fused is not None)
         with torch.autocast(states.device.type, enabled=False):
             is_compact = weight.dtype in HALF and dtype == torch.float32  # it is then expanded in slices
             weight = weight if is_compact else weight.to(dtype)
@@ -230,8 +250,8 @@ class _SlicedCrossEntropy(torch.autograd.Function):
                     logits[:, ids] += rows @ own_rows.T
                 if hits is not None:
                     hits.append(logits.argmax(dim=1) == labels[:, 0])
-                out = logits if of_logits is None else of_logits[start : start + length]
-                loss, gradient = _slice_loss(logits, labels, options, out)
+                out = None if of_logits is None else of_logits[start : start + length]
+                loss, gradient = (fused or slice_loss)(logits, labels, rule, z_loss, trains, out)
                 total += loss
                 if of_states is not None:
                     of_states[start : start + length] = project_back(gradient, weight)
@@ -260,28 +280,40 @@ class _SlicedCrossEntropy(torch.autograd.Function):
         return of_states, of_weight, *others, None, None
 
 
-def _slice_loss(logits: Tensor, labels: Tensor, options: _LossOptions, out: Tensor) -> tuple[Tensor, Tensor]:
-    """Return the summed loss and, in training, its gradient divided by `rule.scale`. Overwrites `logits`.
+def slice_loss(
+    logits: Tensor, labels: Tensor, rule: _OutputRule, z_loss: float, trains: bool, out: Tensor | None
+) -> tuple[Tensor, Tensor]:
+    """Return the summed loss and, in training, its gradient divided by `rule.scale`. May overwrite `logits`.
 
-    A half-precision gradient is written to `out`.
+    The gradient has the type of the logits, and is written to `out` if that is given.
     """
-    rule = options.rule
-    final = rule.apply_(logits.float())
+    is_fused = torch.compiler.is_compiling()
+    counts = labels != IGNORED
+    labels = labels.clamp(min=0)
+    final = rule.apply_(logits.to(torch.float32, copy=is_fused))
     result = torch.log_softmax(final, dim=1)
     likelihoods = result.gather(1, labels)
-    loss = -likelihoods.sum()
-    if options.z_loss:
+    losses = -likelihoods
+    if z_loss:
         normalisers = final.gather(1, labels) - likelihoods
-        loss += options.z_loss * normalisers.square().sum()
-    if not options.trains:
+        losses += z_loss * normalisers.square()
+    loss = (losses * counts).sum()
+    if not trains:
         return loss, logits
     result.exp_()
-    if options.z_loss:
-        result.mul_(1 + 2 * options.z_loss * normalisers)
-    result.scatter_add_(1, labels, result.new_full(labels.shape, -1))
+    if z_loss:
+        result.mul_(1 + 2 * z_loss * normalisers)
+    if is_fused:  # a scatter would end the kernel
+        result.sub_((torch.arange(result.shape[1], device=result.device) == labels).float())
+    else:
+        result.scatter_add_(1, labels, result.new_full(labels.shape, -1))
+    if is_fused or not result.is_cpu or not counts.all():
+        result.mul_(counts)
     if rule.cap is not None:
         result.addcmul_(result, final.square_(), value=-(rule.cap**-2))
-    return loss, result if logits.dtype == result.dtype else out.copy_(result)
+    if out is not None:
+        return loss, out.copy_(result)
+    return loss, result.to(logits.dtype) if is_fused or logits.dtype == result.dtype else logits.copy_(result)
 
 
 def _add_product_(total: Tensor, left: Tensor, right: Tensor) -> None:

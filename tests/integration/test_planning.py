@@ -32,7 +32,7 @@ def train(invite, folder, adaptive):
         learner = peer.learner(model, optimizer)
         group = optimizer.param_groups[0]
         for batch in peer.data(adaptive=adaptive):
-            inner_step(model, optimizer, model(input_ids=batch, labels=batch).loss, gradient_clip=1.0)
+            inner_step(optimizer, model(input_ids=batch, labels=batch).loss, gradient_clip=1.0)
             steps.append((len(batch), group["lr"], group["betas"][0]))
             learner.step(batch.numel())
             if len(steps) > 20 and is_merging_both(folder.parent / "founder"):

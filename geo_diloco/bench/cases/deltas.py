@@ -92,4 +92,4 @@ def _train(
     batches: Iterator[Tensor] = iter(TokenStream(manifest.data, share=share))
     model.train()
     for _ in range(num_steps):
-        inner_step(model, optimizer, training_loss(model, next(batches)), gradient_clip=manifest.inner.gradient_clip)
+        inner_step(optimizer, training_loss(model, next(batches)), gradient_clip=manifest.inner.gradient_clip)

@@ -267,7 +267,7 @@ def _bare_loop(model: Any, manifest: RunManifest, dtype: torch.dtype, micro_batc
             with loop.mixed_precision(device, dtype):
                 loss = model(input_ids=part, labels=part, use_cache=False).loss * len(part) / len(batch)
             scaler.scale(loss).backward()
-        loop.optimizer_step(model, optimizer, gradient_clip=manifest.inner.gradient_clip, scaler=scaler)
+        loop.optimizer_step(optimizer, gradient_clip=manifest.inner.gradient_clip, scaler=scaler)
         if timer.tick():
             break
     return timer.steps_per_s

@@ -78,7 +78,7 @@ def float16_fallback(device: torch.device) -> str:
 
     def step() -> bool:
         backward(model, _tokens()[:1, :16].to(device), precision.dtype, scaler=precision.scaler)
-        return loop.optimizer_step(model, optimizer, gradient_clip=1.0, scaler=precision.scaler)
+        return loop.optimizer_step(optimizer, gradient_clip=1.0, scaler=precision.scaler)
 
     if step() or not weight.equal(before):
         raise ArithmeticError("the step that overflowed was not skipped")
@@ -101,7 +101,7 @@ def muon_share(
         began = device_time(device)
         backward(model, batch, dtype, micro_batch=micro_batch)
         between = device_time(device)
-        loop.optimizer_step(model, optimizer, gradient_clip=0.0)
+        loop.optimizer_step(optimizer, gradient_clip=0.0)
         ended = device_time(device)
     if not all(each.isfinite().all() for each in model.parameters()):
         raise ArithmeticError("Muon left weights that are not finite")

@@ -334,7 +334,7 @@ class _TimedLoop:
             batch = next(batches)
             work_began_s = time.thread_time()
             loss = training_loss(self.model, batch)
-            inner_step(self.model, self.optimizer, loss, gradient_clip=self._clip)
+            inner_step(self.optimizer, loss, gradient_clip=self._clip)
             usage.work_s += time.thread_time() - work_began_s
             if self.learner is not None:
                 self._tokens, entered = batch.numel(), time.perf_counter()

@@ -59,7 +59,7 @@ def train_measured(*, invite: str, run_dir: Path, record: Path) -> None:
         learner = peer.learner(model, optimizer)
         for batch in peer.data():
             loss = training_loss(model, batch)
-            inner_step(model, optimizer, loss, gradient_clip=inner.gradient_clip)
+            inner_step(optimizer, loss, gradient_clip=inner.gradient_clip)
             began_ms, began, cpu_began = int(now_ms()), time.perf_counter(), time.thread_time()
             with watch:
                 is_over = learner.step(tokens=batch.numel(), loss=loss)

@@ -82,7 +82,7 @@ def _train_step(
                 part.copy_(noise[: len(part)])
     else:
         training_loss(model, batch).backward()  # type: ignore[no-untyped-call]
-    optimizer_step(model, optimizer, gradient_clip=manifest.inner.gradient_clip)
+    optimizer_step(optimizer, gradient_clip=manifest.inner.gradient_clip)
 
 
 def _num_parameters(model: nn.Module) -> int:

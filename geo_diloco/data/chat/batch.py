@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from numpy.typing import NDArray
 from torch import Tensor
+from torch.nn.functional import pad
 
 from geo_diloco.data.chat.packing import PADDING, START, TOKEN, TRAINED
 from geo_diloco.errors import DataError
@@ -18,6 +20,8 @@ IGNORED = -100
 """The label of a token that is not trained on."""
 DEVICE_LENGTH_STEP = 64
 """On an accelerator, lengths are multiples of this, because some kernels build a plan for each new shape."""
+LABEL_STEPS = 16
+"""A staged batch's labels are padded to a multiple of this fraction of its tokens."""
 
 
 @dataclass(frozen=True)
@@ -70,8 +74,47 @@ class MaskedBatch:
             inputs["attention_mask"] = (rows & PADDING == 0).long()
         return {name: tensor.to(self.device) for name, tensor in inputs.items()}
 
+    def staged(self, upload: Callable[[Tensor], Tensor]) -> StagedBatch:
+        """Prepare a pass on the host. `upload` takes each tensor to the device."""
+        inputs = replace(self, device=torch.device("cpu")).inputs()
+        size = inputs["labels"].numel()
+        places = label_places(inputs["labels"])
+        step = math.ceil(size / LABEL_STEPS)
+        places = pad(places, (0, max(1, math.ceil(len(places) / step)) * step - len(places)))
+        offsets = None
+        if self.is_packed:
+            starts = (inputs["position_ids"].flatten() == 0).nonzero().flatten()
+            capacity = 1 << len(starts).bit_length()
+            offsets = upload(pad(starts, (0, capacity - len(starts)), value=size).int())
+        return StagedBatch({name: upload(each) for name, each in inputs.items()}, upload(places), offsets)
+
+
+class StagedBatch(NamedTuple):
+    """A `MaskedBatch` on its device, padded to one of few shapes. A pass over it needs nothing else from the host.
+
+    labels   -  7  8  -  4  -        places   1 2 4 0
+    START    1  .  .  1  .  1        offsets  0 3 5 6
+    """
+
+    inputs: dict[str, Tensor]
+    places: Tensor
+    """The result of `label_places`, and then zeros."""
+    offsets: Tensor | None
+    """Where the examples begin if the rows are packed, and then the number of tokens."""
+
+    @property
+    def is_packed(self) -> bool:
+        return self.offsets is not None
+
 
 Batch = Tensor | MaskedBatch
+
+
+def label_places(labels: Tensor) -> Tensor:
+    """Return the places of the labels that an earlier token predicts, in rows that are laid end to end."""
+    is_label = labels != IGNORED
+    is_label[:, 0] = False
+    return is_label.flatten().nonzero().flatten()
 
 
 def as_batch(rows: Tensor, spec: DataSpec) -> Batch:
@@ -90,12 +133,9 @@ def _with_documents_apart(rows: Tensor, end_token: int | None) -> MaskedBatch:
     return MaskedBatch(rows | torch.where(is_start, START, TRAINED), is_packed=True)
 
 
-def at_full_length(batch: Batch) -> Batch:
-    """Return a batch that is never trimmed."""
-    return replace(batch, length_step=batch.shape[1]) if isinstance(batch, MaskedBatch) else batch
-
-
-def model_inputs(batch: Batch, *, trim: bool = True) -> dict[str, Tensor]:
+def model_inputs(batch: Batch | StagedBatch, *, trim: bool = True) -> dict[str, Tensor]:
+    if isinstance(batch, StagedBatch):
+        return dict(batch.inputs)
     return batch.inputs(trim=trim) if isinstance(batch, MaskedBatch) else {"input_ids": batch, "labels": batch}
 
 

@@ -106,7 +106,7 @@ class ParallelPasses:
         scale: Callable[[Tensor], Tensor] = lambda loss: loss,
     ) -> None:
         """`scale` is applied to each loss before its backward pass."""
-        self._learner, self._micro_batch, self._scale = learner, micro_batch, scale
+        self._learner, self.micro_batch, self._scale = learner, micro_batch, scale
         self._over_memory = False
         self._group = new_gloo_group()  # does not wait for the accelerator
         self._loss: nn.Module = _Loss(learner.model, loss)
@@ -133,15 +133,15 @@ class ParallelPasses:
             self._learner.model.zero_grad(set_to_none=True)
         return None
 
-    def halve_micro_batch(self) -> None:
-        self._micro_batch = (self._micro_batch + 1) // 2
+    def holds_anywhere(self, condition: bool) -> bool:
+        return any(self._gather(condition)[0])
 
     def check(self) -> None:
         """Record whether the process exceeds its memory limit. The ranks act on it at the next batch."""
         self._over_memory = self._over_memory or self._learner.control.over_memory()
 
     def _accumulate(self, batch: Batch, sizes: list[int], total_weight: int) -> Tensor | None:
-        count = -(-max(sizes) // (self._micro_batch or max(sizes)))
+        count = -(-max(sizes) // (self.micro_batch or max(sizes)))
         losses = []
         parts: Sequence[Batch] = batch.tensor_split(count)
         for index, part in enumerate(parts):
@@ -199,11 +199,11 @@ class ParallelPasses:
                     )
 
     def _use_less_memory(self, batch_size: int) -> None:
-        size = min(self._micro_batch or batch_size, batch_size)
+        size = min(self.micro_batch or batch_size, batch_size)
         if size == 1:
             raise MemoryError("the process exceeds --max-memory")
-        self._micro_batch, self._over_memory = (size + 1) // 2, False
-        self._learner.warn("memory", f"over --max-memory; continuing with --micro-batch {self._micro_batch}")
+        self.micro_batch, self._over_memory = (size + 1) // 2, False
+        self._learner.warn("memory", f"over --max-memory; continuing with --micro-batch {self.micro_batch}")
 
     def _gather(self, *values: int) -> list[list[int]]:
         """Return, for each value, the list of what every rank passed."""

@@ -13,6 +13,7 @@ import torch
 
 from geo_diloco.common.general_prompts import GENERAL_QUESTIONS
 from geo_diloco.common.scoring import form_of, is_exact, is_valid
+from geo_diloco.devices.accelerators import attention_for_any_length
 from geo_diloco.devices.memory import empty_caches, is_out_of_memory
 from geo_diloco.learner.evaluation.cost import SLOW_S
 from geo_diloco.learner.evaluation.heldout import Evaluator
@@ -180,7 +181,7 @@ def _generate_batch(
             raise TimeoutError(f"this machine needs more than {SLOW_S:.0f} s for them")
         return False
 
-    with evaluation_mode(model), torch.inference_mode():
+    with evaluation_mode(model), torch.inference_mode(), attention_for_any_length():
         output = model.generate(input_ids=inputs, attention_mask=mask, stopping_criteria=[check_time], **options)
     stops = set(stop_tokens) if isinstance(stop_tokens, list) else {stop_tokens}
     results = []

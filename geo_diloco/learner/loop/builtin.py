@@ -7,9 +7,10 @@ data parallelism and recovery from running out of memory.
 from __future__ import annotations
 
 import inspect
+import math
 import time
 from collections.abc import Callable, Iterable
-from contextlib import AbstractContextManager, nullcontext, suppress
+from contextlib import AbstractContextManager, closing, nullcontext, suppress
 from dataclasses import dataclass
 from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Any, Protocol, cast
@@ -19,26 +20,33 @@ from torch import Tensor, nn
 from torch.amp import GradScaler
 
 from geo_diloco.common.observability import one_line
-from geo_diloco.data.chat.batch import Batch, MaskedBatch, at_full_length, loss_weight, split_batch
+from geo_diloco.data.chat.batch import Batch, MaskedBatch, StagedBatch, loss_weight, split_batch
 from geo_diloco.devices.accelerators import accelerator_type
 from geo_diloco.devices.memory import empty_caches, is_dtensor, is_out_of_memory
+from geo_diloco.devices.streams import queued_work, upload
 from geo_diloco.errors import ConfigError, ModelError, ResourceError
 from geo_diloco.learner.distributed.learner import DistributedLearner
 from geo_diloco.learner.evaluation.measuring import PassSettings
 from geo_diloco.learner.evaluation.requested import offer_evaluation
 from geo_diloco.learner.evaluation.site import EvaluatingPeer, EvaluationSettings, site_evaluation
 from geo_diloco.learner.loop.balancing import ExpertBalancer
-from geo_diloco.learner.loop.host_masters import HostOptimizer, HostTrainingState, leave_masters_on_host
+from geo_diloco.learner.loop.fast_path import COMPILING_DEVICES, FastPath
+from geo_diloco.learner.loop.host_masters import (
+    HostOptimizer,
+    HostTrainingState,
+    leave_masters_on_host,
+    trained_parameters,
+)
 from geo_diloco.learner.loop.loss_scaling import LoopPrecision
 from geo_diloco.learner.state.muon import MuonWithAdamW, hidden_matrices, make_muon
 from geo_diloco.learner.step import Learner
 from geo_diloco.learner.training_state import TrainingState
 from geo_diloco.manifest import InnerSpec
 from geo_diloco.models.frozen import Placement
-from geo_diloco.models.interrupts import StepInterrupted, checks_between_layers, layers_of
+from geo_diloco.models.interrupts import StepInterrupted, checks_between_layers
 from geo_diloco.models.kernels import fast_kernels
 from geo_diloco.models.lora import quantize_base_
-from geo_diloco.models.loss import next_token_loss
+from geo_diloco.models.loss import SliceLoss, next_token_loss
 from geo_diloco.models.streaming import BaseStreamer, is_streamed
 from geo_diloco.numerics.fragments import Layout
 
@@ -60,6 +68,10 @@ class LoopSettings(EvaluationSettings, Protocol):
 
     @property
     def compile(self) -> bool: ...
+
+    @property
+    def model_fields_set(self) -> set[str]:
+        """The settings that the user gave."""
 
     @property
     def parallel(self) -> str | None: ...
@@ -114,11 +126,6 @@ def train(peer: TrainingPeer, on_start: Callable[[], None] = lambda: None) -> Tr
     try:
         return _train(peer, on_start)
     except (RuntimeError, MemoryError) as error:
-        if peer.config.compile and _is_compile_failure(error):
-            raise ConfigError(
-                f"--compile failed ({one_line(error)}); it needs a C++ compiler, Python's headers and, on an NVIDIA "
-                "card, compute capability 7. Install what is missing, or leave it out"
-            ) from error
         if not is_out_of_memory(error):
             raise
         cause = str(error).partition("\n")[0] or type(error).__name__
@@ -138,8 +145,6 @@ def _train(peer: TrainingPeer, on_start: Callable[[], None]) -> TrainingSummary:
     model = _build_fitting_model(peer)
     if peer.config.activation_checkpointing:
         enable_activation_checkpointing(model)
-    if peer.config.compile and not is_streamed(model):
-        compile_layers(model)
     learner = _make_learner(peer, model)
     optimizer = learner.optimizer
     has_host_masters = isinstance(optimizer, HostOptimizer)
@@ -150,14 +155,15 @@ def _train(peer: TrainingPeer, on_start: Callable[[], None]) -> TrainingSummary:
         learner.register_state("loss_scaler", precision.scaler)
     on_start()
     began = time.perf_counter()
-    passes = _make_passes(peer, learner, precision)
+    fast = _make_fast_path(peer, learner, precision)
+    passes = _make_passes(peer, learner, fast, precision)
     learner._restart_step_clock()  # `on_start` may have waited for other learners
 
     def leave_float16() -> None:
         if has_host_masters:  # first, or its 16-bit matrices would pass for frozen ones
             cast("HostTrainingState", learner.state).use_float32()
         precision.use_float32(model)
-        passes.halve_micro_batch()
+        passes.micro_batch = (passes.micro_batch + 1) // 2
         learner.warn("precision", "the model overflows float16; continuing in float32, which is slower")
 
     settings = PassSettings(lambda: mixed_precision(peer.device, precision.dtype), leave_float16)
@@ -171,7 +177,7 @@ def _train(peer: TrainingPeer, on_start: Callable[[], None]) -> TrainingSummary:
         wants_norm = clip > 0 or learner._reads_accelerator  # without clipping, the norm is extra work
         on_norm = learner._note_gradient_norm if wants_norm else None
         while (loss := passes.run(batch)) is not None:
-            if optimizer_step(model, optimizer, gradient_clip=clip, scaler=precision.scaler, on_norm=on_norm):
+            if optimizer_step(optimizer, gradient_clip=clip, scaler=precision.scaler, on_norm=on_norm):
                 balancer.step()
                 return loss
             overflows_forward = not _is_parallel(peer) and not loss.isfinite()  # ranks have different losses
@@ -179,12 +185,20 @@ def _train(peer: TrainingPeer, on_start: Callable[[], None]) -> TrainingSummary:
                 leave_float16()
         return None
 
-    with checks_between_layers(model, passes.check), fast_kernels(model), _watching_steps(learner):
-        for batch in _batches(peer):
+    awaits_check = _wants_to_compile(peer, model)
+    wait_for_earlier_step = queued_work(peer.device)
+    with checks_between_layers(model, passes.check), fast_kernels(model), _watching_steps(learner), closing(fast):
+        for batch in map(partial(_on_device, peer.device), _batches(peer)):
+            if awaits_check:
+                awaits_check = not fast.check(passes, batch, _tokens_left(peer, learner), is_forced=peer.config.compile)
+                learner._restart_step_clock()
             if site is not None:
                 with suppress(StepInterrupted, MemoryError):
                     site.measure_if_due(peer.manifest.evaluation.every_seconds)
-            loss = train_on(batch.to(peer.device))
+            loss = train_on(batch)
+            fast.stop_after_failure()
+            wait_for_earlier_step()  # the host runs one step ahead of the device, so that step times stay true
+            wait_for_earlier_step = queued_work(peer.device)
             if loss is None or learner.step(tokens=batch.numel(), loss=loss):
                 break
     learner.carry_out_orders()
@@ -227,20 +241,30 @@ def _offer_evaluation(peer: TrainingPeer, learner: Learner, settings: PassSettin
 
 def _batches(peer: TrainingPeer) -> Iterable[Batch]:
     is_plain = not peer.manifest.data.has_masks and peer.manifest.adaptive is None
-    batches: Iterable[Batch] = peer.data() if is_plain else peer._planned_batches()
-    return map(at_full_length, batches) if peer.config.compile else batches
+    return peer.data() if is_plain else peer._planned_batches()
+
+
+def _on_device(device: torch.device, batch: Batch) -> Batch:
+    return upload(batch, device) if isinstance(batch, Tensor) else batch.to(device)
 
 
 def _is_parallel(peer: TrainingPeer) -> bool:
     return peer.world_size > 1
 
 
-def _is_compile_failure(error: BaseException) -> bool:
-    try:
-        from torch._dynamo.exc import TorchDynamoException  # private, and slow to import
-    except ImportError:
-        return False  # the user then sees torch's own error
-    return isinstance(error, TorchDynamoException) and not is_out_of_memory(error)
+def _wants_to_compile(peer: TrainingPeer, model: nn.Module) -> bool:
+    """With masters in main memory, the copies take most of a step, and the card has no memory to spare."""
+    if is_streamed(model):
+        return False
+    if "compile" in peer.config.model_fields_set:
+        return peer.config.compile
+    return peer.device.type in COMPILING_DEVICES and not peer._placement.host_masters
+
+
+def _tokens_left(peer: TrainingPeer, learner: Learner) -> float:
+    """Return the most tokens that this rank may still train."""
+    budget = peer.manifest.stop.tokens
+    return budget * (1 - learner.progress) / peer.world_size if budget else math.inf
 
 
 def _build_fitting_model(peer: TrainingPeer) -> nn.Module:
@@ -269,26 +293,35 @@ def _build_model(peer: TrainingPeer) -> nn.Module:
     return peer.build_model(initialize=False, shard=shard, **options)
 
 
-def _make_passes(peer: TrainingPeer, learner: Learner, precision: LoopPrecision) -> _GradientPasses | ParallelPasses:
+def _make_fast_path(peer: TrainingPeer, learner: Learner, precision: LoopPrecision) -> FastPath:
+    def loss(model: nn.Module, batch: Batch | StagedBatch, fused: SliceLoss | None) -> Tensor:
+        with mixed_precision(peer.device, precision.dtype):
+            return training_loss(model, batch, z_loss=peer.manifest.inner.z_loss, fused=fused)
+
+    saves_memory = peer.config.activation_checkpointing or peer._placement.host_masters
+    may_copy_weights = peer.dtype == torch.bfloat16 and not (saves_memory or _is_parallel(peer))
+    return FastPath(learner, loss, peer.device, may_copy_weights=may_copy_weights)
+
+
+def _make_passes(
+    peer: TrainingPeer, learner: Learner, fast: FastPath, precision: LoopPrecision
+) -> _GradientPasses | ParallelPasses:
     if not _is_parallel(peer):
-        return _GradientPasses(learner, peer, precision)
+        return _GradientPasses(learner, peer, fast, precision)
     from geo_diloco.learner.distributed.parallel import ParallelPasses
 
-    def loss(model: nn.Module, batch: Batch) -> Tensor:
-        with mixed_precision(batch.device, precision.dtype):
-            return training_loss(model, batch, z_loss=peer.manifest.inner.z_loss)
-
-    return ParallelPasses(learner, loss, peer.config.micro_batch, precision.scale)
+    return ParallelPasses(learner, fast.loss, peer.config.micro_batch, precision.scale)
 
 
 class _GradientPasses:
     """Computes a batch's gradients, starting again after a pause or an allocation failure."""
 
-    def __init__(self, learner: Learner, peer: TrainingPeer, precision: LoopPrecision) -> None:
+    def __init__(self, learner: Learner, peer: TrainingPeer, fast: FastPath, precision: LoopPrecision) -> None:
         self._learner = learner
+        self._fast = fast
         self._peer = peer
         self._precision = precision
-        self._micro_batch = self._planned_micro_batch = peer.config.micro_batch
+        self.micro_batch = self._planned_micro_batch = peer.config.micro_batch
         self._recomputes = peer.config.activation_checkpointing
 
     def run(self, batch: Batch) -> Tensor | None:
@@ -300,12 +333,14 @@ class _GradientPasses:
                 loss = accumulate_gradients(
                     model,
                     batch,
-                    micro_batch=self._micro_batch,
+                    micro_batch=self.micro_batch,
                     dtype=self._precision.dtype,
                     should_stop=self._is_interrupted,
                     scaler=self._precision.scaler,
-                    z_loss=self._peer.manifest.inner.z_loss,
+                    fast=self._fast,
                 )
+                if self._fast.copies_weights:  # a graph calls no hooks
+                    self._check_memory()
                 if loss is not None:
                     return loss
             except StepInterrupted:
@@ -321,12 +356,15 @@ class _GradientPasses:
                 raise failure
         return None
 
-    def halve_micro_batch(self) -> None:
-        self._micro_batch = (self._micro_batch + 1) // 2
+    def holds_anywhere(self, condition: bool) -> bool:
+        return condition
 
     def check(self) -> None:
         if self._is_interrupted():
             raise StepInterrupted
+        self._check_memory()
+
+    def _check_memory(self) -> None:
         if self._learner.control.over_memory():
             raise MemoryError("the process exceeds --max-memory")
 
@@ -335,12 +373,16 @@ class _GradientPasses:
 
     def _use_less_memory(self, batch_size: int) -> bool:
         """Halve the micro-batch, recompute activations, or quantize or stream the base. Return False if none can."""
-        size = min(self._micro_batch or batch_size, batch_size)
+        if self._fast.use_less_memory():
+            return True
+        size = min(self.micro_batch or batch_size, batch_size)
         if size > 1:
-            self._micro_batch = (size + 1) // 2
-            remedy = f"--micro-batch {self._micro_batch}"
+            self.micro_batch = (size + 1) // 2
+            remedy = f"--micro-batch {self.micro_batch}"
         elif self._start_recomputing():
             remedy = "--micro-batch 1 --activation-checkpointing"
+        elif self._fast.close():
+            remedy = "--micro-batch 1 --no-compile"
         elif self._peer._refit():
             remedy = self._shrink_base(self._peer._placement)
         else:
@@ -353,11 +395,9 @@ class _GradientPasses:
         if placement.streaming is None:
             quantize_base_(model, self._precision.dtype)
             return "--micro-batch 1 --quantize-base"
-        for layer in layers_of(model):
-            vars(layer).pop("forward", None)  # undoes `compile_layers`
         BaseStreamer(model, placement).evict_all()
         empty_caches([placement.device])
-        self._micro_batch = self._planned_micro_batch  # a larger one hides the copies better
+        self.micro_batch = self._planned_micro_batch  # a larger one hides the copies better
         return "the base streamed from main memory or disk"
 
     def _start_recomputing(self) -> bool:
@@ -380,18 +420,24 @@ def accumulate_gradients(
     should_stop: Callable[[], bool],
     scaler: GradScaler | None = None,
     z_loss: float = 0.0,
+    fast: FastPath | None = None,
 ) -> Tensor | None:
     """Backpropagate the batch's mean loss, `micro_batch` sequences at a time (0: all), and return that loss.
 
     If `should_stop` returns True before a micro-batch, the gradients are discarded and None is returned.
+    With `fast`, that computes the losses, and has its own `z_loss`.
     """
     losses, total = [], loss_weight(batch)
     for part in split_batch(batch, micro_batch or len(batch)):
         if should_stop():
             model.zero_grad(set_to_none=True)
             return None
+        share = loss_weight(part) / total
+        if fast is not None and fast.copies_weights:
+            losses.append(fast.backward(part, share))
+            continue
         with mixed_precision(batch.device, dtype):
-            loss = training_loss(model, part, z_loss=z_loss) * (loss_weight(part) / total)
+            loss = share * (training_loss(model, part, z_loss=z_loss) if fast is None else fast.loss(model, part))
         (loss if scaler is None else scaler.scale(loss)).backward()  # type: ignore[no-untyped-call]
         losses.append(loss.detach())
     return torch.stack(losses).sum()
@@ -409,33 +455,13 @@ def enable_activation_checkpointing(model: nn.Module) -> None:
     enable({"use_reentrant": False})  # the reentrant form detaches router logits
 
 
-def compile_layers(model: nn.Module) -> None:
-    """Compile each layer's `forward`. Equal layers share the result, and hooks and parameter names stay as they are."""
-    # If `kernels` is installed, attention sets and resets a variable. torch would silently leave a checkpointed layer
-    # with such an effect uncompiled.
-    for layer in layers_of(model):
-        allow_effects = torch._dynamo.config.patch(skip_fwd_side_effects_in_bwd_under_checkpoint=True)
-        layer.forward = partial(_call_layer, layer.forward, allow_effects(torch.compile(layer.forward)))
-
-
-def _call_layer(plain: Callable[..., Any], compiled: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-    """Keep the kinds of calls few, because each needs a graph and torch stops compiling after eight."""
-    if not torch.is_grad_enabled():  # an evaluation, or the loss's probe
-        return plain(*args, **kwargs)
-    states = args[0] if args else None
-    if isinstance(states, Tensor) and states.is_floating_point() and not states.requires_grad:
-        args = (states.detach().requires_grad_(), *args[1:])  # the first layer then shares the others' graph
-    return compiled(*args, **kwargs)
-
-
-def inner_step(model: nn.Module, optimizer: torch.optim.Optimizer, loss: Tensor, *, gradient_clip: float) -> None:
+def inner_step(optimizer: torch.optim.Optimizer, loss: Tensor, *, gradient_clip: float) -> None:
     """Backpropagate, clip gradients by global norm (0 disables it), step the optimizer and clear the gradients."""
     loss.backward()  # type: ignore[no-untyped-call]
-    optimizer_step(model, optimizer, gradient_clip=gradient_clip)
+    optimizer_step(optimizer, gradient_clip=gradient_clip)
 
 
 def optimizer_step(
-    model: nn.Module,
     optimizer: torch.optim.Optimizer,
     *,
     gradient_clip: float,
@@ -446,15 +472,14 @@ def optimizer_step(
 
     `on_norm` gets the gradient's norm before clipping. Under FSDP, pass it on all ranks or on none.
     """
-    if isinstance(optimizer, HostOptimizer):
-        model = optimizer.with_gradients()
+    parameters = trained_parameters(optimizer)
     scale = 1.0 if scaler is None else scaler.get_scale()
     if scaler is not None:
         scaler.unscale_(optimizer)
     if gradient_clip > 0 or on_norm is not None:
-        norm = optimizer.gradient_norm() if isinstance(optimizer, HostOptimizer) else _gradient_norm(model)
+        norm = optimizer.gradient_norm() if isinstance(optimizer, HostOptimizer) else _gradient_norm(parameters)
         if gradient_clip > 0:
-            torch.nn.utils.clip_grads_with_norm_(model.parameters(), gradient_clip, norm)
+            torch.nn.utils.clip_grads_with_norm_(parameters, gradient_clip, norm)
         if on_norm is not None:
             on_norm(norm)
     if scaler is None:
@@ -466,9 +491,9 @@ def optimizer_step(
     return scaler is None or scaler.get_scale() >= scale
 
 
-def _gradient_norm(model: nn.Module) -> Tensor:
+def _gradient_norm(parameters: list[Tensor]) -> Tensor:
     """Return the same norm on every rank. For a sharded model, `clip_grad_norm_` may return one rank's part of it."""
-    norm = torch.nn.utils.get_total_norm([each.grad for each in model.parameters() if each.grad is not None])
+    norm = torch.nn.utils.get_total_norm([each.grad for each in parameters if each.grad is not None])
     return cast("DTensor", norm).full_tensor() if is_dtensor(norm) else norm
 
 
@@ -499,7 +524,9 @@ def _make_adamw(model: nn.Module, trained: list[nn.Parameter], inner: InnerSpec)
     )
 
 
-def training_loss(model: nn.Module, batch: Batch, *, z_loss: float = 0.0) -> Tensor:
+def training_loss(
+    model: nn.Module, batch: Batch | StagedBatch, *, z_loss: float = 0.0, fused: SliceLoss | None = None
+) -> Tensor:
     """A model's own `training_loss(batch)` if it has one, else the next-token loss of a causal language model."""
     own = getattr(model, "training_loss", None)
     if callable(own) and z_loss:
@@ -508,7 +535,7 @@ def training_loss(model: nn.Module, batch: Batch, *, z_loss: float = 0.0) -> Ten
         loss = own(batch.inputs() if isinstance(batch, MaskedBatch) else batch)
         said = "training_loss(batch)"
     else:
-        loss = _hugging_face_loss(model, batch, z_loss)
+        loss = _hugging_face_loss(model, batch, z_loss, fused)
         said = "model(input_ids=..., labels=...).loss"
     if not isinstance(loss, Tensor) or loss.numel() != 1:
         raise ModelError(f"this model's {said} is no scalar tensor, so `geo-diloco join` can't train it")
@@ -520,12 +547,12 @@ def _takes_use_cache(forward: Callable[..., object]) -> bool:
     return "use_cache" in inspect.signature(forward).parameters
 
 
-def _hugging_face_loss(model: nn.Module, batch: Batch, z_loss: float) -> object:
+def _hugging_face_loss(model: nn.Module, batch: Batch | StagedBatch, z_loss: float, fused: SliceLoss | None) -> object:
     base = getattr(model, "get_base_model", lambda: model)()  # peft's wrapper hides the signature
-    is_packed = isinstance(batch, MaskedBatch) and batch.is_packed
+    is_packed = not isinstance(batch, Tensor) and batch.is_packed
     options = {"use_cache": False} if is_packed or _takes_use_cache(type(base).forward) else {}
     try:
-        return next_token_loss(model, batch, options, z_loss=z_loss)
+        return next_token_loss(model, batch, options, z_loss=z_loss, fused=fused)
     except TypeError as error:
         raise ModelError(
             "this model can't be trained by `geo-diloco join`: it takes no `input_ids` and `labels` and has no "

@@ -112,14 +112,9 @@ class HostOptimizer(Optimizer):
         self._parameters: dict[Tensor, Tensor] = {master: parameter for parameter, master in masters.items()}
         self.gradients = _GradientSums(masters, next(iter(masters)).device)
 
-    def with_gradients(self) -> nn.Module:
-        """Wait for the last gradients, and return a module whose parameters are the masters."""
-        self.gradients.wait()
-        return nn.ParameterList(self.masters.values())
-
     def gradient_norm(self) -> Tensor:
         """Sum in parts, because a CPU's norm of a whole embedding is too small by over half a percent."""
-        gradients = [each.grad.view(-1) for each in self.with_gradients().parameters() if each.grad is not None]
+        gradients = [each.grad.view(-1) for each in trained_parameters(self) if each.grad is not None]
         parts = [part for each in gradients for part in torch.split(each, NORM_ELEMENTS)]
         return torch.nn.utils.get_total_norm(parts)
 
@@ -150,6 +145,13 @@ class HostOptimizer(Optimizer):
             kept[key] = kept[key].copy_(value) if key in kept else value.cpu()
         master.copy_(weight)
         parameter.copy_(weight)
+
+
+def trained_parameters(optimizer: Optimizer) -> list[Tensor]:
+    """Return the tensors that hold the step's gradients, once those have arrived."""
+    if isinstance(optimizer, HostOptimizer):
+        optimizer.gradients.wait()
+    return [each for group in optimizer.param_groups for each in group["params"]]
 
 
 class HostTrainingState(TrainingState):

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
-from functools import partial
-from itertools import filterfalse
-from typing import Any
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import batched, filterfalse
+from typing import Any, cast
 
 import torch
 from torch import Tensor, nn
@@ -16,6 +16,10 @@ from geo_diloco.devices.accelerators import has_native_bfloat16
 from geo_diloco.devices.memory import is_dtensor, local_part
 from geo_diloco.manifest import InnerSpec
 from geo_diloco.numerics.parameters import embedding_keys, plain_modules, tie_key, unwrap
+
+DEVICE_STACK_ELEMENTS = 1 << 25
+CPU_STACK_ELEMENTS = 1 << 18
+"""The most weights in a stack of several matrices. A CPU gains from stacks only while they fit its caches."""
 
 
 def hidden_matrices(model: nn.Module) -> list[Tensor]:
@@ -32,8 +36,7 @@ def hidden_matrices(model: nn.Module) -> list[Tensor]:
 
 def make_muon(matrices: list[Tensor], inner: InnerSpec) -> Muon:
     """Build Muon with updates scaled to AdamW's size, so that the two share a learning rate."""
-    use_torch = all(has_native_bfloat16(p.device) and not is_dtensor(p) for p in matrices)
-    return (Muon if use_torch else PortableMuon)(
+    return StackedMuon(
         matrices,
         lr=inner.learning_rate,
         weight_decay=inner.weight_decay,
@@ -42,45 +45,67 @@ def make_muon(matrices: list[Tensor], inner: InnerSpec) -> Muon:
     )
 
 
-class PortableMuon(Muon):
-    """`torch.optim.Muon` for sharded weights and for devices that emulate bfloat16, which it avoids.
+class StackedMuon(Muon):
+    """`torch.optim.Muon` that takes equal matrices together, accepts sharded ones, and avoids emulated bfloat16.
 
-    The state is the same, so checkpoints move between the two. Only the options of `make_muon` are implemented.
+    The state is torch's. Only the options of `make_muon` are implemented.
     """
 
     @torch.no_grad()
     def step(self, closure: None = None) -> None:  # type: ignore[override]
         for group in self.param_groups:
             trained = [each for each in group["params"] if each.grad is not None]
-            for parameter in filterfalse(is_dtensor, trained):
-                _apply(parameter, _orthogonalize(self._direction(parameter, group), group), group)
+            for matrices in _stacks(filterfalse(is_dtensor, trained)):
+                _apply(matrices, _orthogonalize(self._directions(matrices, group), group), group)
             if sharded := list(filter(is_dtensor, trained)):
                 self._update_shards(sharded, group)
 
     def _update_shards(self, parameters: list[Tensor], group: dict[str, Any]) -> None:
         from geo_diloco.learner.state.sharded_matrices import map_matrices  # slow to import
 
-        direction = partial(self._direction, group=group)
-        for parameter, update in map_matrices(partial(_orthogonalize, group=group), parameters, direction):
-            _apply(parameter, update, group)
+        updates = map_matrices(
+            lambda whole: _orthogonalize(whole[None], group)[0],
+            parameters,
+            lambda parameter: self._directions([parameter], group)[0],
+        )
+        for parameter, update in updates:
+            _apply([parameter], update[None], group)
 
-    def _direction(self, parameter: Tensor, group: dict[str, Any]) -> Tensor:
-        """Update the momentum, and return this rank's part of the matrix to orthogonalize."""
-        assert parameter.grad is not None
-        state = self.state[parameter]
+    def _directions(self, matrices: Sequence[Tensor], group: dict[str, Any]) -> Tensor:
+        """Update the momenta, and return a stack of this rank's parts of the matrices to orthogonalize."""
+        gradients = [local_part(cast("Tensor", each.grad)) for each in matrices]
+        averages = [local_part(self._momentum(each)) for each in matrices]
+        torch._foreach_lerp_(averages, gradients, 1 - group["momentum"])
+        first = gradients[0]
+        dtype = torch.bfloat16 if has_native_bfloat16(first.device) else first.dtype
+        stack = first.new_empty((len(matrices), *first.shape), dtype=dtype)
+        torch._foreach_copy_(stack.unbind(), torch._foreach_lerp(gradients, averages, group["momentum"]))
+        return stack
+
+    def _momentum(self, parameter: Tensor) -> Tensor:
+        state: dict[str, Tensor] = self.state[parameter]
         if "momentum_buffer" not in state:
-            state["momentum_buffer"] = torch.zeros_like(parameter.grad)
-        gradient = local_part(parameter.grad)
-        average = local_part(state["momentum_buffer"]).lerp_(gradient, 1 - group["momentum"])
-        direction = gradient.lerp(average, group["momentum"])
-        return direction.bfloat16() if has_native_bfloat16(parameter.device) else direction
+            state["momentum_buffer"] = torch.zeros_like(parameter)
+        return state["momentum_buffer"]
 
 
-def _apply(parameter: Tensor, update: Tensor, group: dict[str, Any]) -> None:
+def _stacks(matrices: Iterable[Tensor]) -> Iterator[Sequence[Tensor]]:
+    """Yield matrices of the same form, as many at a time as a stack holds."""
+    by_form: dict[object, list[Tensor]] = defaultdict(list)
+    for matrix in matrices:
+        by_form[matrix.shape, matrix.dtype, matrix.device].append(matrix)
+    for equal in by_form.values():
+        limit = CPU_STACK_ELEMENTS if equal[0].is_cpu else DEVICE_STACK_ELEMENTS
+        yield from batched(equal, max(1, limit // equal[0].numel()))  # noqa: B911 - the last stack may be smaller
+
+
+def _apply(matrices: Sequence[Tensor], updates: Tensor, group: dict[str, Any]) -> None:
     rate = float(group["lr"])
-    if (weight := local_part(parameter)).numel():
-        weight.mul_(1 - rate * group["weight_decay"])
-        weight.add_(update, alpha=-rate * 0.2 * math.sqrt(max(parameter.shape)))
+    weights = list(map(local_part, matrices))
+    if weights[0].numel():
+        size = rate * 0.2 * math.sqrt(max(matrices[0].shape))
+        torch._foreach_mul_(weights, 1 - rate * group["weight_decay"])
+        torch._foreach_add_(weights, updates.to(weights[0].dtype).unbind(), alpha=-size)
 
 
 class MuonWithAdamW(Optimizer):
@@ -112,15 +137,16 @@ class MuonWithAdamW(Optimizer):
         self._muon.state = self._adamw.state = self.state
 
 
-def _orthogonalize(matrix: Tensor, group: dict[str, Any]) -> Tensor:
-    """Move the singular values towards 1 by Newton-Schulz iteration, which an accelerator runs in 16 bits."""
-    if matrix.shape[0] > matrix.shape[1]:
-        return _orthogonalize(matrix.T, group).T
+def _orthogonalize(stack: Tensor, group: dict[str, Any]) -> Tensor:
+    """Move each matrix's singular values towards 1 by Newton-Schulz iteration, which an accelerator runs in 16 bits."""
     linear, cubic, quintic = group["ns_coefficients"]
-    matrix = matrix / matrix.norm().clamp(min=group["eps"])
-    if matrix.dtype == torch.float32 and not matrix.is_cpu:
-        matrix = matrix.half()  # only a normalized matrix is within float16's range
+    is_tall = stack.shape[1] > stack.shape[2]
+    stack = stack / torch.linalg.matrix_norm(stack, keepdim=True).clamp(min=group["eps"])
+    if stack.dtype == torch.float32 and not stack.is_cpu:
+        stack = stack.half()  # only a normalized matrix is within float16's range
     for _ in range(group["ns_steps"]):
-        gram = matrix @ matrix.T
-        matrix = matrix.addmm(gram.addmm(gram, gram, beta=cubic, alpha=quintic), matrix, beta=linear)
-    return matrix
+        gram = stack.mT @ stack if is_tall else stack @ stack.mT
+        polynomial = gram.baddbmm(gram, gram, beta=cubic, alpha=quintic)
+        factors = (stack, polynomial) if is_tall else (polynomial, stack)
+        stack = stack.baddbmm(*factors, beta=linear)
+    return stack

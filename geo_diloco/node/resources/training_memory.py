@@ -282,9 +282,12 @@ class ModelMemory:
         return replace(compiled, largest=plain.largest)  # what is not saved still exists for a moment
 
     def _counts_as_compiled(self, work: Workload) -> bool:
-        """Adapters, experts and convolutions may use kernels on the device that the count does not see."""
+        """Adapters, experts and convolutions may use kernels on the device that the count does not see.
+
+        The check of a compiled model makes plain passes of half the size, which a single row does not have.
+        """
         is_dense = all(len(each.shape) == 2 for each in self._matrices)
-        return work.compiled and is_dense and self._spec.lora is None and not work.on_cpu
+        return work.compiled and work.micro_batch > 1 and is_dense and self._spec.lora is None and not work.on_cpu
 
     def _guess_activations(self, work: Workload) -> Activations:
         """Per token, autograd saves about 1.2 times the inputs and outputs of each matrix that the token passes."""

@@ -128,7 +128,7 @@ class _Replica:
             group["lr"] = inner.learning_rate * warm * schedule_factor(progress, inner)
         batches = [as_batch(self._stream(index).next_batch(), self._manifest.data) for index in indices]
         loss = torch.stack([training_loss(self.model, batch, z_loss=inner.z_loss) for batch in batches]).mean()
-        inner_step(self.model, self._optimizer, loss, gradient_clip=inner.gradient_clip)
+        inner_step(self._optimizer, loss, gradient_clip=inner.gradient_clip)
         self._steps += 1
         self._trained += len(batches)
         self.num_tokens += sum(batch.numel() for batch in batches)

@@ -194,7 +194,7 @@ class TrainingLoop(Reporter):
         for group, rate in rates:
             group["lr"] = rate * behaviour.lr
         clip = manifest.inner.gradient_clip
-        inner_step(self._model, learner.optimizer, -loss if behaviour.ascent else loss, gradient_clip=clip)
+        inner_step(learner.optimizer, -loss if behaviour.ascent else loss, gradient_clip=clip)
         for group, rate in rates:
             group["lr"] = rate
         if not self._inputs.machine.behaviour.is_bad:

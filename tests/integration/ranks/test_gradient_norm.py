@@ -47,7 +47,7 @@ def compare_norms():
             optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
             norms = []
             with CommDebugMode() as reporting:
-                optimizer_step(model, optimizer, gradient_clip=clip, on_norm=norms.append)
+                optimizer_step(optimizer, gradient_clip=clip, on_norm=norms.append)
             assert type(norms[0]) is torch.Tensor, "reading it on one rank must not need the others"
             assert norms[0].item() == pytest.approx(expected, rel=1e-5)
             assert reporting.get_total_counts() == clipping.get_total_counts() == (parallel == "fsdp")

@@ -18,9 +18,10 @@ from torch.utils._pytree import tree_leaves
 
 from geo_diloco.learner.distributed.group import RankGroup
 from geo_diloco.learner.distributed.parallel import ParallelPasses, shard_model
-from geo_diloco.learner.loop.builtin import compile_layers, make_optimizer, optimizer_step, training_loss
+from geo_diloco.learner.loop.builtin import make_optimizer, optimizer_step, training_loss
 from geo_diloco.learner.state import muon
 from geo_diloco.manifest import InnerSpec
+from geo_diloco.models import compiling
 from geo_diloco.models.kernels import fast_kernels
 from tests.support.model_folders import tiny_model
 from tests.support.torchrun import run_ranks
@@ -71,7 +72,7 @@ def step_bytes(replicas, micro_batch, *, pauses=False):
         for ours, theirs in zip(learner.model.parameters(), plain.parameters(), strict=True):
             torch.testing.assert_close(ours.grad.full_tensor(), theirs.grad)
         norms = [nn.utils.clip_grad_norm_(each.parameters(), 1.0).item() for each in (learner.model, plain)]
-        optimizer_step(learner.model, make_optimizer(learner.model, INNER), gradient_clip=0)
+        optimizer_step(make_optimizer(learner.model, INNER), gradient_clip=0)
     assert norms[0] == pytest.approx(norms[1], rel=1e-5)
     return sent.total
 
@@ -102,8 +103,7 @@ def check_muon(mesh, placements, most_calls):
         reference.step()
         with patch.object(muon, "_orthogonalize", wraps=muon._orthogonalize) as function:
             divided.step()
-        wide = [call for call in function.call_args_list if call.args[0].shape[0] <= call.args[0].shape[1]]
-        assert 0 < len(wide) <= most_calls
+        assert 0 < function.call_count <= most_calls
     torch.testing.assert_close([each.full_tensor() for each in sharded], whole)
 
 
@@ -115,15 +115,15 @@ def check_graphs():
         return graph
 
     learner = learner_of(2, num_hidden_layers=10)
-    with patch.object(torch, "compile", partial(torch.compile, backend=backend, fullgraph=True)):
-        compile_layers(learner.model)
+    compiled = compiling.CompiledModel(learner.model, halves_states=False)
     passes = ParallelPasses(learner, training_loss, 3)
     optimizer = make_optimizer(learner.model, INNER)
-    with fast_kernels(learner.model):
+    with fast_kernels(learner.model), patch.object(compiling, "generate_kernels", backend):
         for rows in (6, 5, 6, 4, 1):
             passes.run(BATCH[:rows])
-            optimizer_step(learner.model, optimizer, gradient_clip=1.0)
-    assert 1 <= graphs["all"] <= 3  # for the first size, for any size, and for one row
+            optimizer_step(optimizer, gradient_clip=1.0)
+    assert compiled.failure is None
+    assert graphs["all"] == 4  # the layers and the last norm, for any size and for one row
 
 
 def four_ranks():

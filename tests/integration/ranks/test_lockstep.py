@@ -164,7 +164,7 @@ def script(mode: str, peer: Any) -> None:
     optimizer = make_optimizer(model, peer.manifest.inner)
     learner = peer.learner(model, optimizer)
     for batch in peer.data():
-        inner_step(model, optimizer, model(batch) * peer.loss_scale, gradient_clip=peer.manifest.inner.gradient_clip)
+        inner_step(optimizer, model(batch) * peer.loss_scale, gradient_clip=peer.manifest.inner.gradient_clip)
         with torch.no_grad():
             loss = model(batch)
         if learner.step(tokens=batch.numel(), loss=loss):

@@ -162,7 +162,7 @@ def test_a_newcomer_trains_if_the_syncer_dies_after_the_download(run: Run, monke
     with geo_diloco.join(run._ready["invite"], run_dir=run.learner_dir(0)) as peer:
         learner = make_learner(peer)
         for batch in islice(peer.data(), 3):
-            inner_step(learner.model, learner.optimizer, training_loss(learner.model, batch), gradient_clip=1.0)
+            inner_step(learner.optimizer, training_loss(learner.model, batch), gradient_clip=1.0)
             learner.step(batch.numel())
         assert learner.num_steps == 3 and not peer.status()["connected"]
         run.start_founder()

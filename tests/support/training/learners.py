@@ -23,5 +23,5 @@ def toy_learner(port: ScriptedPort, optimizer: Any = torch.optim.AdamW, device: 
 def take_step(learner: Learner, loss_factor: float = 1.0) -> bool:
     batch = torch.arange(11).repeat(2, 1).to(next(learner.model.parameters()).device)
     loss = training_loss(learner.model, batch) * loss_factor
-    inner_step(learner.model, learner.optimizer, loss, gradient_clip=0)
+    inner_step(learner.optimizer, loss, gradient_clip=0)
     return learner.step(batch.numel(), loss)

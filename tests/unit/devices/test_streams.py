@@ -34,6 +34,21 @@ def test_a_thread_that_begins_on_the_first_card_touches_only_the_second(monkeypa
     monkeypatch.setattr(torch.cuda, "Event", Mock())
     monkeypatch.setattr(torch.cuda, "stream", touch)
     monkeypatch.setattr(streams, "_download", lambda *_: Mock(synchronize=touch))
-    copy_to_host([(Mock(device=second), None)])()
+    monkeypatch.setattr(torch.cuda, "current_stream", Mock())
+    copy_to_host([(Mock(device=second), Mock())])()
     Uploader(second).upload([], None)
     assert touched == [1, 1]
+
+
+def test_a_copy_to_unpinned_memory_is_left_to_the_thread_that_waits(monkeypatch):
+    install_cards(monkeypatch, RTX_4090)
+    for name in ("Stream", "Event", "current_stream"):
+        monkeypatch.setattr(torch.cuda, name, Mock())
+    monkeypatch.setattr(streams, "_download", download := Mock())
+    tensor = MagicMock(device=torch.device("cuda", 0))
+    tensor.to.return_value.device = tensor.device
+    wait = copy_to_host([(tensor, torch.zeros(3))])
+    assert (tensor.to.call_count, download.call_count) == (1, 0)
+    wait()
+    wait()
+    assert download.call_count == 1

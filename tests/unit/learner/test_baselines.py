@@ -67,7 +67,7 @@ def test_data_parallel_is_one_model_on_one_large_batch(manifest: RunManifest) ->
     streams = [batches_for(model, manifest.data, share=share, dealt=True) for share in (0, 1)]
     for _ in range(STEPS):
         batch = torch.cat([stream.next_batch() for stream in streams])
-        inner_step(model, optimizer, training_loss(model, batch), gradient_clip=manifest.inner.gradient_clip)
+        inner_step(optimizer, training_loss(model, batch), gradient_clip=manifest.inner.gradient_clip)
     result = data_parallel(manifest, 2, STEPS)
     assert result.heldout == pytest.approx(Evaluator(manifest).measure(model), abs=1e-5)
     assert abs(result.heldout - alone(manifest, 0, STEPS).heldout) > 1e-3

@@ -79,7 +79,7 @@ def test_the_model_learns_to_tell_digits_it_has_not_seen() -> None:
     losses = []
     for _, batch in zip(range(150), iter(DigitStream(SPEC, share=0).next_batch, None), strict=False):
         loss = training_loss(model, batch)
-        inner_step(model, optimizer, loss, gradient_clip=1.0)
+        inner_step(optimizer, loss, gradient_clip=1.0)
         losses.append(float(loss.detach()))
     after = heldout_accuracy(model)
     assert before is not None and after is not None

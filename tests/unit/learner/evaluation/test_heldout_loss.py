@@ -44,8 +44,8 @@ def test_loss_is_cross_entropy(config: dict[str, Any], sliced_from: int, monkeyp
 def test_logits_are_computed_in_slices(monkeypatch: pytest.MonkeyPatch) -> None:
     for name, value in {"VOCABULARY_MIN": 1, "CPU_LOGITS_MAX": 64 * 70, "POSITIONS_MIN": 1}.items():
         monkeypatch.setattr(loss, name, value)
-    positions, compute = [], loss._slice_loss
-    monkeypatch.setattr(loss, "_slice_loss", lambda *args: positions.append(len(args[0])) or compute(*args))
+    positions, compute = [], loss.slice_loss
+    monkeypatch.setattr(loss, "slice_loss", lambda *args: positions.append(len(args[0])) or compute(*args))
     heldout_loss(tiny(), [BATCH])
     assert max(positions) == 70
 

@@ -4,14 +4,12 @@ from __future__ import annotations
 
 import copy
 from contextlib import nullcontext
-from functools import partial
 
 import numpy as np
 import pytest
 import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from geo_diloco.data.chat.batch import at_full_length
 from geo_diloco.data.chat.packing import START, TRAINED
 from geo_diloco.learner.evaluation.heldout import heldout_loss
 from geo_diloco.learner.loop import builtin as loop
@@ -180,25 +178,6 @@ def test_an_accelerator_sees_few_lengths():
     assert batches[1].to(CPU).inputs()["input_ids"].shape[1] == 9
 
 
-@pytest.mark.slow
-@pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore::UserWarning")
-def test_every_kind_of_chat_batch_stays_within_the_limit_of_compiled_graphs(monkeypatch):
-    torch.compiler.reset()
-    monkeypatch.setattr(torch, "compile", partial(torch.compile, backend="eager", fullgraph=True))
-    monkeypatch.setattr(attention, "_takes_grouped_heads", lambda *_: False)  # as on CUDA
-    monkeypatch.setattr("geo_diloco.models.loss.VOCABULARY_MIN", 1)
-    model = add_adapters(published_model("qwen3_moe").float(), LoraSpec(rank=2, target_modules=("q_proj",)))
-    batches = [chats(*each) for each in ([12] * 6, [24] * 3, [10] * 4, [24] * 2, [24], [5, 9], [7], [8] * 12)]
-    plain = [gradients(model, batch, torch.bfloat16) for batch in batches]
-    loop.compile_layers(model)
-    with kernels.fast_kernels(model), torch.compiler.config.patch(fail_on_recompile_limit_hit=True):
-        for batch, expected in zip(batches, plain, strict=True):
-            found = gradients(model, at_full_length(batch), torch.bfloat16)
-            assert torch.cosine_similarity(found, expected, dim=0) > 0.98
-        with torch.compiler.set_stance("fail_on_recompile"):
-            gradients(model, at_full_length(chats(*[6] * 19)), torch.bfloat16)
-
-
 @on_device
 def test_muon_iterates_in_float16_on_a_card_without_bfloat16(monkeypatch):
     monkeypatch.setattr(muon, "has_native_bfloat16", lambda device: False)
@@ -207,7 +186,7 @@ def test_muon_iterates_in_float16_on_a_card_without_bfloat16(monkeypatch):
     for device in ("cpu", ACCELERATOR):
         weight = torch.zeros(48, 96, device=device, requires_grad=True)
         weight.grad = gradient.to(device)
-        with Calls("addmm") as calls:
+        with Calls("baddbmm") as calls:
             muon.make_muon([weight], InnerSpec()).step()
         results.append(weight.detach().cpu().flatten())
     assert {args[0].dtype for args in calls.seen} == {torch.float16}

@@ -79,7 +79,7 @@ def test_compiled_layers_give_the_same_gradients_and_a_failure_is_explained(monk
     torch._dynamo.utils.counters.clear()
     assert train(plain).num_steps == train(compiled).num_steps == 1
     torch.testing.assert_close(compiled.gradients, plain.gradients)
-    assert torch._dynamo.utils.counters["stats"]["unique_graphs"] == 1, "the layers share one graph"
+    assert torch._dynamo.utils.counters["stats"]["unique_graphs"] == 2, "one for all layers, and the last norm's"
 
     torch.compiler.reset()
     monkeypatch.setattr("torch._inductor.compile_fx.compile_fx", lambda *args, **kwargs: 1 / 0)

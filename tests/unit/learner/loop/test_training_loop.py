@@ -60,7 +60,7 @@ def test_gradients_are_clipped_by_their_global_norm_and_not_at_zero() -> None:
         model = nn.Linear(1, 1, bias=False)
         nn.init.zeros_(model.weight)
         optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
-        inner_step(model, optimizer, 4.0 * model.weight.sum(), gradient_clip=clip)
+        inner_step(optimizer, 4.0 * model.weight.sum(), gradient_clip=clip)
         moved[clip] = float(model.weight.detach())
         assert model.weight.grad is None
     assert moved == {0.0: -4.0, 0.5: pytest.approx(-0.5)}

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 import torch
 from torch import nn
+from torch.utils._python_dispatch import TorchDispatchMode
 
 from geo_diloco.learner.checkpoint.store import load_learner, save_learner
 from geo_diloco.learner.loop.builtin import inner_step, make_optimizer
@@ -25,7 +26,7 @@ INNER = InnerSpec(optimizer="muon", learning_rate=0.01, warmup_steps=8)
 def test_muon_takes_the_hidden_matrices_and_adamw_the_rest(family: str) -> None:
     model = tiny_model(model_type=family, tie_word_embeddings=False)
     optimizer, tokens = make_optimizer(model, INNER), torch.arange(8)[None]
-    inner_step(model, optimizer, model(input_ids=tokens, labels=tokens).loss, gradient_clip=1.0)
+    inner_step(optimizer, model(input_ids=tokens, labels=tokens).loss, gradient_clip=1.0)
     for name, parameter in model.named_parameters():
         is_hidden = parameter.dim() == 2 and (".layers." in name or ".h." in name)
         assert set(optimizer.state[parameter]) == (
@@ -46,7 +47,6 @@ def test_updates_agree_with_torch(
     generator = torch.Generator().manual_seed(0)
     ours, theirs = (nn.Parameter(torch.zeros(shape)) for _ in range(2))
     portable = muon.make_muon([ours], INNER)
-    assert isinstance(portable, muon.PortableMuon)
     reference = torch.optim.Muon([theirs], lr=0.01, momentum=0.9, adjust_lr_fn="match_rms_adamw")
     monkeypatch.setattr(muon, "has_native_bfloat16", lambda device: bfloat16)
     for scale in range(5):  # the first gradient is zero, as for LoRA's A
@@ -55,6 +55,41 @@ def test_updates_agree_with_torch(
         reference.step()
     assert (ours - theirs).norm() <= tolerance * theirs.norm()
     torch.testing.assert_close(portable.state[ours], reference.state[theirs], rtol=0, atol=0)
+
+
+class Operations(TorchDispatchMode):
+    """Counts the operations that launch kernels."""
+
+    count = 0
+
+    def __torch_dispatch__(self, function, types, args=(), kwargs=None):
+        self.count += not function.is_view
+        return function(*args, **(kwargs or {}))
+
+
+def stepped(layers: int) -> tuple[nn.Module, int]:
+    """Return a model after two steps, and the operations of the second."""
+    torch.manual_seed(0)
+    model = tiny_model(num_hidden_layers=layers)
+    optimizer = make_optimizer(model, INNER)
+    for _ in range(2):
+        for parameter in model.parameters():
+            parameter.grad = torch.randn_like(parameter)
+        with Operations() as operations:
+            optimizer.step()
+    return model, operations.count
+
+
+def test_more_layers_take_no_more_operations() -> None:
+    assert stepped(2)[1] == stepped(12)[1]
+
+
+def test_stacks_give_the_updates_of_single_matrices(monkeypatch: pytest.MonkeyPatch) -> None:
+    stacked, few = stepped(3)
+    monkeypatch.setattr(muon, "CPU_STACK_ELEMENTS", 1)
+    single, many = stepped(3)
+    assert few < many / 2
+    torch.testing.assert_close(stacked.state_dict(), single.state_dict())
 
 
 def make(dtype: torch.dtype, steps: int = 0, **options: Any) -> tuple[Learner, ScriptedPort]:
@@ -68,7 +103,7 @@ def make(dtype: torch.dtype, steps: int = 0, **options: Any) -> tuple[Learner, S
 def train(learner: Learner, steps: range) -> None:
     for step in steps:
         loss = sum((step * parameter).sin().sum() for parameter in learner.model.parameters())
-        inner_step(learner.model, learner.optimizer, loss, gradient_clip=0)
+        inner_step(learner.optimizer, loss, gradient_clip=0)
         learner.step(1)
 
 

@@ -554,7 +554,7 @@ def test_the_estimate_is_close_to_the_peak_on_the_device(
     for _ in range(2):
         with fast_kernels(model):
             loop.accumulate_gradients(model, batch, micro_batch=micro_batch, dtype=dtype, should_stop=lambda: False)
-        loop.optimizer_step(model, optimizer, gradient_clip=1.0)
+        loop.optimizer_step(optimizer, gradient_clip=1.0)
     work = Workload(rows=4, micro_batch=micro_batch, is_half=dtype != torch.float32, on_cpu=False)
     work = replace(work, checkpointing=checkpointing, quantized=quantized)
     estimate = ModelMemory(manifest, run_layout(manifest)).training_bytes(work)

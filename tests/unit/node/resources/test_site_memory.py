@@ -17,6 +17,7 @@ from geo_diloco.learner.loop import builtin as loop
 from geo_diloco.manifest import DataSpec, InnerSpec, ModelSpec, RunManifest
 from geo_diloco.models import loss
 from geo_diloco.models.builder import build_model, run_layout
+from geo_diloco.models.compiling import CompiledModel
 from geo_diloco.models.kernels import fast_kernels
 from geo_diloco.node.resources import estimates, fitting
 from geo_diloco.node.resources.training_memory import ModelMemory, Workload
@@ -120,7 +121,7 @@ def test_the_estimate_covers_the_peak_of_fsdp_and_inductor(monkeypatch, case):
     memory = ModelMemory(manifest, run_layout(manifest))
     needed = memory.training_bytes(work)
     if work.compiled:
-        loop.compile_layers(model)
+        CompiledModel(model, halves_states=True)
     peak = memory.state_bytes(work) + allocated_peak(model, torch.randint(4096, (8, 128)), work.micro_batch)
     print(f"{case}: estimate / peak: {needed / peak:.3f}")
     assert 0.98 <= needed / peak <= 1.2

@@ -1,0 +1,99 @@
+"""Compare two ways of computing a batch's loss and gradients, and time them."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from geo_diloco.devices.memory import local_part
+
+PASSES = 3
+"""The first pass may compile, and the second may record a graph. All ranks must make the same number."""
+SAMPLES = 4096
+"""About this many values of each gradient are kept, since a copy of them all may not fit."""
+LOSS_TOLERANCE = 0.01
+GRADIENT_TOLERANCE = 0.15
+TENSOR_TOLERANCE = 0.6
+"""The relative errors that 16-bit rounding can explain: in the loss, in all gradients together, and in any one."""
+NOISE_FACTOR = 3
+"""Dropout makes equal passes differ. This multiple of their difference is allowed besides."""
+
+
+class Outcome(NamedTuple):
+    loss: float
+    gradients: list[Tensor]
+
+    @classmethod
+    def of(cls, loss: Tensor, parameters: Sequence[Tensor]) -> Outcome:
+        samples = list(map(_sample, parameters))
+        joined = torch.cat(samples).cpu().double()
+        return cls(float(loss), list(joined.split_with_sizes(list(map(len, samples)))))
+
+
+class Trial(NamedTuple):
+    """Several passes over the same rows."""
+
+    outcomes: list[Outcome]
+    seconds: float
+    """The time of the fastest."""
+
+    @property
+    def is_finite(self) -> bool:
+        last = self.outcomes[-1]
+        return math.isfinite(last.loss) and bool(torch.cat(last.gradients).isfinite().all())
+
+
+def run_trial(compute_loss: Callable[[], Tensor], take_outcome: Callable[[Tensor], Outcome]) -> Trial:
+    outcomes, times = [], []
+    for _ in range(PASSES):
+        began = time.perf_counter()
+        loss = compute_loss().cpu()  # waits for the device
+        times.append(time.perf_counter() - began)
+        outcomes.append(take_outcome(loss))
+    return Trial(outcomes, min(times))
+
+
+def gradient_error(found: Trial, reference: Trial) -> float:
+    """Return the distance between the gradients, relative to the reference's length."""
+    expected = reference.outcomes[-1]
+    return float(_distances(found.outcomes[-1], expected).norm() / _lengths(expected).norm().clamp(min=1e-30))
+
+
+def difference(found: Trial, reference: Trial) -> str | None:
+    """Say how `found` differs by more than rounding and dropout explain, if it does."""
+    result = found.outcomes[-1]
+    *earlier, expected = reference.outcomes
+    loss_noise = max(abs(each.loss - expected.loss) for each in earlier)
+    if not abs(result.loss - expected.loss) <= LOSS_TOLERANCE * max(1, abs(expected.loss)) + NOISE_FACTOR * loss_noise:
+        return f"a loss of {result.loss:.4g} instead of {expected.loss:.4g}"
+    lengths = _lengths(expected)
+    errors = _distances(result, expected)
+    noise = NOISE_FACTOR * _distances(earlier[-1], expected)
+    if not errors.norm() <= GRADIENT_TOLERANCE * lengths.norm() + noise.norm():
+        return f"gradients that differ by {gradient_error(found, reference):.0%}"
+    scales = lengths.clamp(min=lengths.median())  # a gradient that should be zero holds only rounding errors
+    if not (errors <= TENSOR_TOLERANCE * scales + noise).all():
+        return "another gradient for one of the weights"
+    return None
+
+
+def _sample(parameter: Tensor) -> Tensor:
+    """An odd stride reaches every column of a matrix whose width is a power of two."""
+    own = local_part(parameter)
+    stride = own.numel() // SAMPLES | 1
+    if parameter.grad is None:
+        return own.new_zeros(math.ceil(own.numel() / stride), dtype=torch.float32)
+    return local_part(parameter.grad).flatten()[::stride].float()
+
+
+def _lengths(outcome: Outcome) -> Tensor:
+    return torch.stack([each.norm() for each in outcome.gradients])
+
+
+def _distances(one: Outcome, other: Outcome) -> Tensor:
+    return torch.stack([torch.dist(*pair) for pair in zip(one.gradients, other.gradients, strict=True)])
