@@ -1,0 +1,1 @@
+"""Training on one GPU, beside a tuned loop and TRL."""

@@ -1,0 +1,70 @@
+"""`geo-diloco join`, with a line of figures for each step: `watched.py LOG CARD_GB WARM_STEPS ARGUMENTS...`.
+
+It waits for its turn after WARM_STEPS steps. Since other jobs hold memory meanwhile, it sees a card of its own, with
+CARD_GB gigabytes.
+"""
+
+from __future__ import annotations
+
+import json
+import sys
+import time
+from typing import Any, TextIO
+
+import psutil
+import torch
+
+from benchmarks.gpu import turns
+from geo_diloco.__main__ import main
+from geo_diloco.learner.step import Learner
+from geo_diloco.node.api import builtin
+
+DRIVER_BYTES = 1.5e9
+"""What the driver and a desktop take of a card."""
+
+
+def emulate_card(gigabytes: float) -> None:
+    real = torch.cuda.mem_get_info
+
+    def memory(device: Any = None) -> tuple[int, int]:
+        total = min(1e9 * gigabytes, real(device)[1])
+        torch.cuda.set_per_process_memory_fraction((total - DRIVER_BYTES) / real(device)[1])
+        return int(total - DRIVER_BYTES - torch.cuda.memory_reserved()), int(total)
+
+    torch.cuda.mem_get_info = memory
+
+
+def watch(log: TextIO, warm_steps: int) -> None:
+    train, step = builtin.train, Learner.step
+    process = psutil.Process()
+    waited_s = 0.0
+
+    def train_in_turn(*arguments: Any) -> Any:
+        nonlocal waited_s
+        waited_s = turns.wait_for_signal("start") if warm_steps else turns.take_turn()
+        return train(*arguments)
+
+    def logged_step(learner: Learner, tokens: int, loss: Any = None) -> bool:
+        began = time.time()
+        should_end = step(learner, tokens, loss)
+        figures = {"at": time.time(), "tokens": tokens, "inside_s": time.time() - began, "waited_s": waited_s}
+        figures["host_bytes"] = process.memory_info().rss
+        if torch.cuda.is_initialized() and learner.num_steps % 16 == 4:  # these take a millisecond
+            figures |= {"device_bytes": torch.cuda.memory_reserved(), "peak_bytes": torch.cuda.max_memory_allocated()}
+        print(json.dumps(figures), file=log, flush=True)
+        if learner.num_steps == warm_steps:
+            turns.take_turn()
+            learner._restart_step_clock()
+        return should_end
+
+    builtin.train = train_in_turn
+    Learner.step = logged_step
+
+
+if __name__ == "__main__":
+    _, path, card, warm, *words = sys.argv
+    sys.argv[1:] = words
+    emulate_card(float(card))
+    with open(path, "w") as file:
+        watch(file, int(warm))
+        main()
