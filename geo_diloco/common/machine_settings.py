@@ -132,7 +132,7 @@ class MachineSettings(_Model):
     )
     threads: int = _general(
         0,
-        "CPU threads for torch, and tokenizer processes; 0 uses all cores. [default: 0]",
+        "CPU threads for torch and for merges, and tokenizer processes; 0 uses all cores. [default: 0]",
         commands=("start",),
         scope="learner",
         within=(0, 1024),

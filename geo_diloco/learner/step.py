@@ -386,6 +386,9 @@ class Learner:
         """
         self._port.note(topic, text, "warning")
 
+    def _note(self, topic: str, text: str) -> None:
+        self._port.note(topic, text)
+
     @contextmanager
     def run_weights(self) -> Iterator[None]:
         """Temporarily load the run's merged weights, without this learner's unmerged work.

@@ -161,6 +161,13 @@ def bases_were_streamed(run):
         assert ("are streamed from" in run.log(name)) == run.streams(name), run.log(name)
 
 
+def only_the_asked_learner_compiled(run):
+    for name in run.learners:
+        was_asked = name == run.learners[0] and "--compile" in run.journey.machine.join_flags
+        assert ("compiled in" in run.log(name)) == was_asked, run.log(name)
+        assert "without compiling" not in run.log(name)
+
+
 def replay_passes(run):
     learners = [] if run.journey.network.is_group else run.learners  # members have deleted their files
     for folder in ["founder", *learners, *run.root.glob("*/standby")]:

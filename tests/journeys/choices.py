@@ -192,6 +192,8 @@ UNPAIRED = [
     Model("gpt_oss", "gpt_oss", "bfloat16", "trained", _GPT_OSS, epoch_factor=4),
     Machine("gpu", has_gpu=True),
     Machine("streaming", streams=True),
+    Machine("compiled", ("--compile",)),
+    Machine("compiled_fsdp", ("--compile", "--parallel", "fsdp"), ranks=2),
     Output("gguf", lambda run: run.root / run.syncer, to_gguf=True),
     Network("thinnest", join_flags=("--max-up", "64kbit"), step_ms=80),
     Network("volunteers", join_flags=("--volunteer", "--max-up", "64kbit", "--max-down", "320kbit"), step_ms=500),
@@ -258,6 +260,12 @@ FINETUNED = [
     "calm-llama_wide-default-defaults-messages-finetune-syncer_folder-8",
 ]
 """Journeys of `finetune`, alone and with a group."""
+
+COMPILED = [
+    "learner_killed-llama_bf16-compiled-lora-messages-open-syncer_folder-3",
+    "calm-gemma3_base-compiled_fsdp-scratch-text-open-syncer_folder-2",
+]
+"""Journeys of the fast path, with Inductor's kernels for the CPU."""
 
 PAIRED = [
     "learner_killed-llama_bf16-ddp-lora-own_parquet-private-invite-3",

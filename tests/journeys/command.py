@@ -1,6 +1,7 @@
 """The command line, with the changes that make a journey independent of its host. A release runs this module too.
 
 - A learner records its steps, and pauses once it has trained the tokens that the test allows.
+- A learner that compiles is ready only after that, or the others would finish a tiny run without it.
 - The founder stays after the run's end until `MINUTE_IS_OVER` arrives, instead of for a minute.
 - A relay takes its peers to be on different networks, so they do not bypass it.
 - A volunteer keeps its priority, so that other tests do not starve it.
@@ -18,6 +19,7 @@ import sys
 import threading
 import time
 from pathlib import Path
+from unittest.mock import patch
 
 from tests.support import pacing
 
@@ -84,6 +86,10 @@ def limit_training(steps):
         return step(learner, tokens, loss)
 
     Learner.wait_if_paused = wait_for_allowance
+    if "--compile" in sys.argv:
+        from geo_diloco.learner.loop.fast_path import FastPath
+
+        FastPath.check = patch.object(Learner, "wait_if_paused", wait_if_paused)(FastPath.check)
     Learner.step = recorded_step
 
 

@@ -3,11 +3,11 @@
 import pytest
 
 from tests.journeys import cases, checks, gguf, gpu, models, task
-from tests.journeys.choices import FINETUNED, Journey
+from tests.journeys.choices import COMPILED, FINETUNED, Journey
 from tests.journeys.group import FinetuneRun, GroupRun, InternetRun
 from tests.journeys.run import Refused, Run, earlier_adapter
 
-JOURNEYS = [*cases.journeys(cases.SEED), *map(Journey.named, FINETUNED)]
+JOURNEYS = [*cases.journeys(cases.SEED), *map(Journey.named, FINETUNED + COMPILED)]
 
 
 def starting_point(journey):
@@ -86,6 +86,7 @@ def test_journey(journey, tmp_path):
         if journey.midway.name == "come_and_go":
             checks.no_setback_is_named(run, exports[-1])
         checks.bases_were_streamed(run)
+        checks.only_the_asked_learner_compiled(run)
         checks.reported_loss_is_true(run, status, exports[-1])
         checks.report_raises_no_alarm(run, status)
         if journey.network.is_group:

@@ -131,7 +131,8 @@ def measure_device(
     report.check("machine", _describe, device)
     figures = report.figures
     figures["size"] = size
-    figures |= {name: getattr(config, name) for name in ("dtype", "micro_batch", "activation_checkpointing", "compile")}
+    figures |= {name: getattr(config, name) for name in ("dtype", "micro_batch", "activation_checkpointing")}
+    figures["compile"] = config.compile if "compile" in config.model_fields_set else "auto"
     report.check("run", _train_in_run, manifest, config, plan.needed_bytes, seconds)
     report.check("agreement", _agreement, manifest, device, dtype)
     report.check("transfers_exact", _transfers_are_exact, device)

@@ -112,6 +112,10 @@ class DistributedLearner(Learner):
         if self._inner is not None:
             self._inner.warn(topic, text)
 
+    def _note(self, topic: str, text: str) -> None:
+        if self._inner is not None:
+            self._inner._note(topic, text)
+
     def register_scheduler(self, scheduler: LRScheduler) -> None:
         (self._inner or self.state).register_scheduler(scheduler)
 

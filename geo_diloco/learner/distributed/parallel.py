@@ -98,6 +98,8 @@ class ParallelPasses:
     between micro-batches, and an allocation failure is not retried.
     """
 
+    may_be_abandoned = False
+
     def __init__(
         self,
         learner: Learner,

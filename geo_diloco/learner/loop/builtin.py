@@ -190,7 +190,8 @@ def _train(peer: TrainingPeer, on_start: Callable[[], None]) -> TrainingSummary:
     with checks_between_layers(model, passes.check), fast_kernels(model), _watching_steps(learner), closing(fast):
         for batch in map(partial(_on_device, peer.device), _batches(peer)):
             if awaits_check:
-                awaits_check = not fast.check(passes, batch, _tokens_left(peer, learner), is_forced=peer.config.compile)
+                seconds_left = partial(_seconds_left, peer, learner)
+                awaits_check = not fast.check(passes, batch, seconds_left, is_forced=peer.config.compile)
                 learner._restart_step_clock()
             if site is not None:
                 with suppress(StepInterrupted, MemoryError):
@@ -261,10 +262,11 @@ def _wants_to_compile(peer: TrainingPeer, model: nn.Module) -> bool:
     return peer.device.type in COMPILING_DEVICES and not peer._placement.host_masters
 
 
-def _tokens_left(peer: TrainingPeer, learner: Learner) -> float:
-    """Return the most tokens that this rank may still train."""
-    budget = peer.manifest.stop.tokens
-    return budget * (1 - learner.progress) / peer.world_size if budget else math.inf
+def _seconds_left(peer: TrainingPeer, learner: Learner, token_seconds: float) -> float:
+    """Return how long the rest of the run would take this learner alone, if a rank needs so long for each token."""
+    stop = peer.manifest.stop
+    limits = (stop.tokens * token_seconds / peer.world_size, 60 * stop.minutes)
+    return min(filter(None, limits), default=math.inf) * (1 - learner.progress)
 
 
 def _build_fitting_model(peer: TrainingPeer) -> nn.Module:
@@ -315,6 +317,8 @@ def _make_passes(
 
 class _GradientPasses:
     """Computes a batch's gradients, starting again after a pause or an allocation failure."""
+
+    may_be_abandoned = True
 
     def __init__(self, learner: Learner, peer: TrainingPeer, fast: FastPath, precision: LoopPrecision) -> None:
         self._learner = learner

@@ -52,6 +52,7 @@ class Passes(Protocol):
     """Computes the gradients of whole batches, on one rank or on several."""
 
     micro_batch: int
+    may_be_abandoned: bool
 
     def run(self, batch: Batch) -> Tensor | None: ...
 
@@ -126,9 +127,10 @@ class FastPath:
         if self._compiled is not None and self._compiled.failure is not None:
             self._give_up(_failure_text(self._compiled.failure))
 
-    def check(self, passes: Passes, batch: Batch, tokens_left: float, *, is_forced: bool) -> bool:
+    def check(self, passes: Passes, batch: Batch, seconds_left: Callable[[float], float], *, is_forced: bool) -> bool:
         """Choose the stages by passes over the batch's first rows. Return False if that must wait for another batch.
 
+        `seconds_left` gives the job's length from the time of a token.
         Raises ConfigError if compiling `is_forced` and the compiler fails.
         """
         rows = batch[: passes.micro_batch or len(batch)]
@@ -136,17 +138,20 @@ class FastPath:
             plain = self._plain_trial(passes, rows, halves=is_forced)
             if passes.holds_anywhere(not plain.is_finite):  # the scale of float16's loss is still too high
                 return False
-            is_short = plain.seconds * tokens_left / math.prod(rows.shape) < JOB_SECONDS_MIN
+            is_short = seconds_left(plain.seconds / math.prod(rows.shape)) < JOB_SECONDS_MIN
             if not is_forced and passes.holds_anywhere(is_short):
-                self._learner._port.note("compile", "training without compiling, which this short job would not repay")
+                self._learner._note("compile", "training without compiling, which this short job would not repay")
             else:
                 self._choose(passes, rows, plain, is_forced=is_forced)
+                is_plain = self._compiled is None
+                if passes.holds_anywhere(is_plain) and not is_plain:  # only the first rank has a log
+                    self._learner.warn("compile", "another rank trains without compiling, so the others wait for it")
         except StepInterrupted:
             self.close()
         return True
 
     def _choose(self, passes: Passes, rows: Batch, plain: Trial, *, is_forced: bool) -> None:
-        self._learner._port.note("compile", "compiling the model; later starts reuse the result")
+        self._learner._note("compile", "compiling the model; later starts reuse the result")
         began = time.perf_counter()
         empty_caches([self._device])
         trial = self._compiled_trial(passes, rows)
@@ -164,9 +169,7 @@ class FastPath:
         if not is_forced and trial.seconds > SLOWDOWN_MAX * plain.seconds:
             return self._give_up(f"the compiled model is slower: {times}")
         took = f"compiled in {time.perf_counter() - began:.0f} s{', with CUDA graphs' * self._uses_graphs}"
-        self._learner._port.note(
-            "compile", f"{took}: {times}, and gradients differ by {gradient_error(trial, plain):.1%}"
-        )
+        self._learner._note("compile", f"{took}: {times}, and gradients differ by {gradient_error(trial, plain):.1%}")
 
     def _plain_trial(self, passes: Passes, rows: Batch, *, halves: bool) -> Trial:
         """`halves` the passes, whose size may count on the memory that compiling saves."""
@@ -189,6 +192,8 @@ class FastPath:
         except StepInterrupted:
             raise
         except Exception as error:  # a model's own code can raise anything
+            if not passes.may_be_abandoned:
+                raise
             self._clear_gradients()
             return error.with_traceback(None)  # the traceback keeps the activations alive
         finally:
@@ -257,7 +262,7 @@ class FastPath:
                 raise
             self._uses_graphs = False
             self._graphs = None
-            self._learner._port.note("graphs", f"this model's passes can't be CUDA graphs ({one_line(error)})")
+            self._learner._note("graphs", f"this model's passes can't be CUDA graphs ({one_line(error)})")
         return one_pass(*arguments)
 
 

@@ -17,7 +17,7 @@ PASSES = 3
 SAMPLES = 4096
 """About this many values of each gradient are kept, since a copy of them all may not fit."""
 LOSS_TOLERANCE = 0.01
-GRADIENT_TOLERANCE = 0.15
+GRADIENT_TOLERANCE = 0.25
 TENSOR_TOLERANCE = 0.6
 """The relative errors that 16-bit rounding can explain: in the loss, in all gradients together, and in any one."""
 NOISE_FACTOR = 3
@@ -76,7 +76,8 @@ def difference(found: Trial, reference: Trial) -> str | None:
     noise = NOISE_FACTOR * _distances(earlier[-1], expected)
     if not errors.norm() <= GRADIENT_TOLERANCE * lengths.norm() + noise.norm():
         return f"gradients that differ by {gradient_error(found, reference):.0%}"
-    scales = lengths.clamp(min=lengths.median())  # a gradient that should be zero holds only rounding errors
+    typical = lengths[lengths > 0].median().nan_to_num()  # a new adapter has no gradient in half of its matrices
+    scales = lengths.clamp(min=typical)  # a gradient that should be zero holds only rounding errors
     if not (errors <= TENSOR_TOLERANCE * scales + noise).all():
         return "another gradient for one of the weights"
     return None

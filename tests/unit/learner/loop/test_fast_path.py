@@ -222,9 +222,10 @@ def test_the_flag_makes_a_failure_an_error(monkeypatch):
 
 
 def test_a_short_job_and_a_cpu_compile_nothing(monkeypatch, traced):
-    short = Peer([tokens()])
-    short.manifest = replace(short.manifest, stop=StopSpec(tokens=96))
-    assert "short job" in short.train().verdict
+    for stop in (StopSpec(tokens=96), StopSpec(tokens=10**15, minutes=1.9)):
+        short = Peer([tokens()])
+        short.manifest = replace(short.manifest, stop=stop)
+        assert "short job" in short.train().verdict
     monkeypatch.setattr(loop, "COMPILING_DEVICES", fast_path.COMPILING_DEVICES)
     assert not Peer([tokens()]).train().port.notes
     assert not traced
