@@ -13,6 +13,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from geo_diloco.runtime.discovery.dht import import_package_lazily
+
 FLOAT16 = "FLOAT16"
 UNIFORM_8BIT = "UNIFORM_8BIT"
 QUANTILE_8BIT = "QUANTILE_8BIT"
@@ -23,6 +25,7 @@ class HivemindCodec:
     """Encode and decode with the hivemind codec of the given name."""
 
     def __init__(self, name: str) -> None:
+        import_package_lazily("hivemind")  # its `__init__` needs `torch.jit.script`, which torch no longer has
         from hivemind.compression import CompressionInfo
         from hivemind.proto import runtime_pb2
 
