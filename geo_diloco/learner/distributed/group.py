@@ -106,7 +106,7 @@ class RankGroup:
                 backend = "gloo"
                 if device is not None and device.type not in ("cpu", "mps"):
                     backend = f"cpu:gloo,{device.type}:{dist.get_default_backend_for_device(device)}"
-                dist.init_process_group(backend, store=store, rank=rank, world_size=size)
+                dist.init_process_group(backend, store=store, rank=rank, world_size=size, device_id=_chosen_gpu(device))
             return cls(job_store, store)
 
     def broadcast[T](self, value: T | None = None) -> T:
@@ -261,3 +261,10 @@ def _without_prefix(store: dist.Store) -> dist.Store:
     while isinstance(store, dist.PrefixStore):
         store = store.underlying_store
     return store
+
+
+def _chosen_gpu(device: torch.device | None) -> torch.device | None:
+    """Return the GPU that NCCL must be told of. By itself, it binds to that of the local rank."""
+    if device is None or device.type != "cuda" or "LOCAL_RANK" not in os.environ:
+        return None
+    return None if device.index in (None, int(os.environ["LOCAL_RANK"])) else device
