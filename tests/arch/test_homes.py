@@ -44,7 +44,7 @@ HOMES: dict[str, tuple[str, ...]] = {
         "sim/train/",
     ),
     "peft": ("models/",),
-    "platformdirs": ("config/peer.py", "demo/files.py"),
+    "platformdirs": ("config/peer.py", "demo/files.py", "models/compiling.py"),
     "prometheus_client": ("monitoring/", "runtime/bootstrap/"),
     "prompt_toolkit": ("cli/",),
     "psutil": ("bench/", "node/", "system/", "tools/", "learner/", "models/"),

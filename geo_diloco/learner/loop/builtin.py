@@ -9,7 +9,7 @@ from __future__ import annotations
 import inspect
 import math
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, closing, nullcontext, suppress
 from dataclasses import dataclass
 from functools import lru_cache, partial
@@ -30,7 +30,7 @@ from geo_diloco.learner.evaluation.measuring import PassSettings
 from geo_diloco.learner.evaluation.requested import offer_evaluation
 from geo_diloco.learner.evaluation.site import EvaluatingPeer, EvaluationSettings, site_evaluation
 from geo_diloco.learner.loop.balancing import ExpertBalancer
-from geo_diloco.learner.loop.fast_path import COMPILING_DEVICES, FastPath
+from geo_diloco.learner.loop.fast_path import COMPILING_DEVICES, FastPath, Passes
 from geo_diloco.learner.loop.host_masters import (
     HostOptimizer,
     HostTrainingState,
@@ -185,21 +185,12 @@ def _train(peer: TrainingPeer, on_start: Callable[[], None]) -> TrainingSummary:
                 leave_float16()
         return None
 
-    awaits_check = _wants_to_compile(peer, model)
-    wait_for_earlier_step = queued_work(peer.device)
     with checks_between_layers(model, passes.check), fast_kernels(model), _watching_steps(learner), closing(fast):
-        for batch in map(partial(_on_device, peer.device), _batches(peer)):
-            if awaits_check:
-                seconds_left = partial(_seconds_left, peer, learner)
-                awaits_check = not fast.check(passes, batch, seconds_left, is_forced=peer.config.compile)
-                learner._restart_step_clock()
+        for batch in _checking_fast_path(_device_batches(peer), peer, learner, fast, passes):
             if site is not None:
                 with suppress(StepInterrupted, MemoryError):
                     site.measure_if_due(peer.manifest.evaluation.every_seconds)
             loss = train_on(batch)
-            fast.stop_after_failure()
-            wait_for_earlier_step()  # the host runs one step ahead of the device, so that step times stay true
-            wait_for_earlier_step = queued_work(peer.device)
             if loss is None or learner.step(tokens=batch.numel(), loss=loss):
                 break
     learner.carry_out_orders()
@@ -245,8 +236,25 @@ def _batches(peer: TrainingPeer) -> Iterable[Batch]:
     return peer.data() if is_plain else peer._planned_batches()
 
 
-def _on_device(device: torch.device, batch: Batch) -> Batch:
-    return upload(batch, device) if isinstance(batch, Tensor) else batch.to(device)
+def _device_batches(peer: TrainingPeer) -> Iterator[Batch]:
+    """Let the host run one step ahead of the device, which then never idles. Any more would falsify the step times."""
+    wait_for_earlier_step = queued_work(peer.device)
+    for batch in _batches(peer):
+        yield upload(batch, peer.device) if isinstance(batch, Tensor) else batch.to(peer.device)
+        wait_for_earlier_step()
+        wait_for_earlier_step = queued_work(peer.device)
+
+
+def _checking_fast_path(
+    batches: Iterable[Batch], peer: TrainingPeer, learner: Learner, fast: FastPath, passes: Passes
+) -> Iterator[Batch]:
+    is_checked = not _wants_to_compile(peer, learner.model)
+    for batch in batches:
+        if not is_checked:
+            is_checked = fast.check(passes, batch, partial(_seconds_left, peer, learner), is_forced=peer.config.compile)
+            learner._restart_step_clock()
+        yield batch
+        fast.stop_after_failure()
 
 
 def _is_parallel(peer: TrainingPeer) -> bool:

@@ -28,7 +28,7 @@ from geo_diloco.devices.streams import upload
 from geo_diloco.errors import ConfigError
 from geo_diloco.learner.loop.half_weights import HalfWeights
 from geo_diloco.learner.loop.host_masters import trained_parameters
-from geo_diloco.learner.loop.self_check import Outcome, Trial, difference, gradient_error, run_trial
+from geo_diloco.learner.loop.self_check import PassResult, Trial, difference, gradient_error, run_trial
 from geo_diloco.learner.step import Learner
 from geo_diloco.models.attention import known_examples, takes_stand_in_masks
 from geo_diloco.models.compiling import CompiledModel, end_compile_workers, is_compiler_failure
@@ -224,12 +224,12 @@ class FastPath:
                 raise StepInterrupted
             return loss
 
-        def take_outcome(loss: Tensor) -> Outcome:
-            outcome = Outcome.of(loss, trained_parameters(self._learner.optimizer))
+        def take_result(loss: Tensor) -> PassResult:
+            result = PassResult.of(loss, trained_parameters(self._learner.optimizer))
             self._clear_gradients()
-            return outcome
+            return result
 
-        return run_trial(compute_loss, take_outcome)
+        return run_trial(compute_loss, take_result)
 
     def _clear_gradients(self) -> None:
         self._learner.model.zero_grad(set_to_none=True)

@@ -24,12 +24,12 @@ NOISE_FACTOR = 3
 """Dropout makes equal passes differ. This multiple of their difference is allowed besides."""
 
 
-class Outcome(NamedTuple):
+class PassResult(NamedTuple):
     loss: float
     gradients: list[Tensor]
 
     @classmethod
-    def of(cls, loss: Tensor, parameters: Sequence[Tensor]) -> Outcome:
+    def of(cls, loss: Tensor, parameters: Sequence[Tensor]) -> PassResult:
         samples = list(map(_sample, parameters))
         joined = torch.cat(samples).cpu().double()
         return cls(float(loss), list(joined.split_with_sizes(list(map(len, samples)))))
@@ -38,36 +38,36 @@ class Outcome(NamedTuple):
 class Trial(NamedTuple):
     """Several passes over the same rows."""
 
-    outcomes: list[Outcome]
+    results: list[PassResult]
     seconds: float
     """The time of the fastest."""
 
     @property
     def is_finite(self) -> bool:
-        last = self.outcomes[-1]
+        last = self.results[-1]
         return math.isfinite(last.loss) and bool(torch.cat(last.gradients).isfinite().all())
 
 
-def run_trial(compute_loss: Callable[[], Tensor], take_outcome: Callable[[Tensor], Outcome]) -> Trial:
-    outcomes, times = [], []
+def run_trial(compute_loss: Callable[[], Tensor], take_result: Callable[[Tensor], PassResult]) -> Trial:
+    results, times = [], []
     for _ in range(PASSES):
         began = time.perf_counter()
         loss = compute_loss().cpu()  # waits for the device
         times.append(time.perf_counter() - began)
-        outcomes.append(take_outcome(loss))
-    return Trial(outcomes, min(times))
+        results.append(take_result(loss))
+    return Trial(results, min(times))
 
 
 def gradient_error(found: Trial, reference: Trial) -> float:
     """Return the distance between the gradients, relative to the reference's length."""
-    expected = reference.outcomes[-1]
-    return float(_distances(found.outcomes[-1], expected).norm() / _lengths(expected).norm().clamp(min=1e-30))
+    expected = reference.results[-1]
+    return float(_distances(found.results[-1], expected).norm() / _lengths(expected).norm().clamp(min=1e-30))
 
 
 def difference(found: Trial, reference: Trial) -> str | None:
     """Say how `found` differs by more than rounding and dropout explain, if it does."""
-    result = found.outcomes[-1]
-    *earlier, expected = reference.outcomes
+    result = found.results[-1]
+    *earlier, expected = reference.results
     loss_noise = max(abs(each.loss - expected.loss) for each in earlier)
     if not abs(result.loss - expected.loss) <= LOSS_TOLERANCE * max(1, abs(expected.loss)) + NOISE_FACTOR * loss_noise:
         return f"a loss of {result.loss:.4g} instead of {expected.loss:.4g}"
@@ -92,9 +92,9 @@ def _sample(parameter: Tensor) -> Tensor:
     return local_part(parameter.grad).flatten()[::stride].float()
 
 
-def _lengths(outcome: Outcome) -> Tensor:
-    return torch.stack([each.norm() for each in outcome.gradients])
+def _lengths(result: PassResult) -> Tensor:
+    return torch.stack([each.norm() for each in result.gradients])
 
 
-def _distances(one: Outcome, other: Outcome) -> Tensor:
+def _distances(one: PassResult, other: PassResult) -> Tensor:
     return torch.stack([torch.dist(*pair) for pair in zip(one.gradients, other.gradients, strict=True)])

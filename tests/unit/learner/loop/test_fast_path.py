@@ -240,7 +240,7 @@ def test_dropout_is_no_difference():
 
 def test_one_wrong_gradient_among_many_is_a_difference():
     def trial(gradients):
-        return self_check.Trial([self_check.Outcome(1.0, gradients)] * 3, 1.0)
+        return self_check.Trial([self_check.PassResult(1.0, gradients)] * 3, 1.0)
 
     right = list(torch.ones(400, 8))
     assert self_check.difference(trial([0.9 * each for each in right]), trial(right)) is None
