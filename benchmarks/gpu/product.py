@@ -101,7 +101,8 @@ class Run:
                 (devices[-1]["device_bytes"] - devices[len(devices) // 2]["device_bytes"]) / 1e6
             ),
             "said": re.findall(
-                r"compiled in .*|training without .*|needs about .*", turns.signal_path("0.log").read_text()
+                r"compiled in .*|training without .*|needs about .*|out of memory.*|can't be CUDA.*",
+                turns.signal_path("0.log").read_text(),
             ),
         }
 

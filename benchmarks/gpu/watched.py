@@ -50,7 +50,7 @@ def watch(log: TextIO, warm_steps: int) -> None:
         figures = {"at": time.time(), "tokens": tokens, "inside_s": time.time() - began, "waited_s": waited_s}
         figures["host_bytes"] = process.memory_info().rss
         if torch.cuda.is_initialized() and learner.num_steps % 16 == 4:  # these take a millisecond
-            figures |= {"device_bytes": torch.cuda.memory_reserved(), "peak_bytes": torch.cuda.max_memory_allocated()}
+            figures |= {"device_bytes": torch.cuda.memory_reserved(), "peak_bytes": torch.cuda.max_memory_reserved()}
         print(json.dumps(figures), file=log, flush=True)
         if learner.num_steps == warm_steps:
             turns.take_turn()

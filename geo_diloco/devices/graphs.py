@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import warnings
-from collections import OrderedDict
+from collections import deque
 from collections.abc import Callable, Hashable, Iterator
 from contextlib import contextmanager
 from copy import deepcopy
@@ -16,7 +16,9 @@ from geo_diloco.devices.memory import tensors_in
 from geo_diloco.devices.streams import side_stream
 
 GRAPHS_MAX = 32
-"""The shapes that are remembered. The one that was used longest ago makes room."""
+"""Further shapes run as usual, since replacing graphs all the time would cost more than they save."""
+MISSES_MAX = 100
+"""After this many calls in a row without a graph, the old shapes count as gone, and the cache begins anew."""
 
 
 class _Recording(NamedTuple):
@@ -42,18 +44,22 @@ class GraphCache:
 
     def __init__(self, device: torch.device) -> None:
         self._record = graph_recorder(device)
-        self._recordings: OrderedDict[Hashable, _Recording | None] = OrderedDict()
+        self._recordings: dict[Hashable, _Recording] = {}
+        self._missed: deque[Hashable] = deque(maxlen=MISSES_MAX)
+        self._misses_in_a_row = 0
 
     def call[R](self, function: Callable[..., R], *arguments: Any, variant: Hashable) -> R:
         inputs = list(tensors_in(arguments))
         key = (variant, *(each.shape for each in inputs))
-        if key not in self._recordings:  # this call may compile, or choose kernels by timing them
-            self._recordings[key] = None
-            if len(self._recordings) > GRAPHS_MAX:
-                self._recordings.popitem(last=False)
-            return function(*arguments)
-        self._recordings.move_to_end(key)
-        if (recording := self._recordings[key]) is None:
+        self._misses_in_a_row = 0 if key in self._recordings else self._misses_in_a_row + 1
+        if self._misses_in_a_row > MISSES_MAX:
+            self._recordings.clear()
+        if (recording := self._recordings.get(key)) is None:
+            is_new = key not in self._missed  # such a call may compile, or choose kernels by timing them
+            if is_new or len(self._recordings) >= GRAPHS_MAX:
+                self._missed.append(key)
+                return function(*arguments)
+            self._misses_in_a_row = 0
             fixed = deepcopy(arguments)
             replay, recorded = self._record(lambda: function(*fixed))
             recording = self._recordings[key] = _Recording(replay, list(tensors_in(fixed)), recorded)
@@ -71,6 +77,7 @@ def graph_recorder(device: torch.device) -> Callable[[Callable[[], Any]], tuple[
 
     def record(function: Callable[[], Any]) -> tuple[Callable[[], None], Any]:
         graph = torch.cuda.CUDAGraph()
+        torch.cuda.empty_cache()  # during a recording, the allocator can't
         stream.wait_stream(torch.cuda.current_stream(device))
         with torch.cuda.stream(stream), _refusing_to_wait():
             # Another thread may wait for a copy of a fragment meanwhile.

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from functools import cache, partial
+from functools import cache, lru_cache, partial
 from typing import Any
 
 import torch
@@ -107,6 +107,17 @@ def upload(tensor: Tensor, device: torch.device) -> Tensor:
     if device.type == "cuda" and tensor.is_cpu:
         return tensor.pin_memory().to(device, non_blocking=True)
     return tensor.to(device)
+
+
+def constant_on(device: torch.device, values: Sequence[int]) -> Tensor:
+    """Return a tensor that must not be changed. On CUDA it is made once, since a graph can't copy it from the host."""
+    return _kept_constant(device, tuple(values)) if device.type == "cuda" else torch.tensor(values, device=device)
+
+
+@lru_cache(maxsize=16)
+def _kept_constant(device: torch.device, values: tuple[int, ...]) -> Tensor:
+    with torch.inference_mode(False):
+        return torch.tensor(values, device=device)
 
 
 def queued_work(device: torch.device) -> Wait:

@@ -228,9 +228,9 @@ def _kernel_for(examples: ExampleBounds, dtype: torch.dtype, *inputs: Tensor) ->
     if examples.lengths is not None:
         return packed_kernel(device, dtype, shapes)
     is_flash, is_memory_efficient = _fused_choice(device, dtype, shapes)
-    if is_flash:
-        return _flash
-    return _memory_efficient if is_memory_efficient and examples.window is None else None
+    if examples.window is not None:  # the probe has no window, which only NVIDIA's kernel is known to honour
+        return _flash if is_flash and torch.version.hip is None else None
+    return _flash if is_flash else _memory_efficient if is_memory_efficient else None
 
 
 @torch.compiler.assume_constant_result  # type: ignore[untyped-decorator]
@@ -272,7 +272,8 @@ def _check_kernel(
         generator = torch.Generator().manual_seed(0)
         inputs = [torch.randn(sum(lengths), *shape, generator=generator).requires_grad_() for shape in shapes]
         query, key, value = (each.to(device, dtype) for each in inputs)
-        output = attend(query, key, value, ExampleBounds.of(lengths, device), 0.07).float().cpu()
+        padded = ExampleBounds.of([*lengths, 0, 0], device)  # as in a staged batch
+        output = attend(query, key, value, ExampleBounds(padded.offsets, 256, lengths), 0.07).float().cpu()
         return [output.detach(), *torch.autograd.grad(output.square().sum(), inputs)]
 
     # The probe runs inside a layer, and activation checkpointing must not record what it saves.

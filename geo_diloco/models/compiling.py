@@ -33,7 +33,7 @@ MERGED_WEIGHTS_MAX = 1 << 23
 CACHE_BYTES_MAX = 2_000_000_000
 WORKERS_MAX = 8
 _CACHE_VARIABLE = "TORCHINDUCTOR_CACHE_DIR"
-_FAILURES = (RuntimeError, AttributeError, TypeError, OSError)
+_FAILURES = (RuntimeError, AssertionError, AttributeError, TypeError, OSError)
 """Not `Exception`, because activation checkpointing ends a recomputation by raising one."""
 
 
@@ -141,6 +141,7 @@ def _mark_varying(arguments: tuple[Any, ...], dimensions: tuple[int, ...]) -> No
 def _compile(function: Callable[..., Any]) -> Callable[..., Any]:
     settings = torch._dynamo.config.patch(
         recompile_limit=GRAPHS_MAX,
+        optimize_ddp=False,  # it would split each layer, although DDP already reduces between the layers
         # If `kernels` is installed, attention sets and resets a variable. torch would silently leave a checkpointed
         # layer with such an effect uncompiled.
         skip_fwd_side_effects_in_bwd_under_checkpoint=True,

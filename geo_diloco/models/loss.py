@@ -17,6 +17,7 @@ from torch import Tensor, nn
 
 from geo_diloco.data.chat.batch import IGNORED, Batch, MaskedBatch, StagedBatch, label_places, model_inputs
 from geo_diloco.devices.accelerators import compute_dtype
+from geo_diloco.devices.streams import constant_on
 from geo_diloco.models.frozen import HALF, FrozenLinear, project, project_back
 from geo_diloco.numerics.parameters import COMPILED
 
@@ -238,7 +239,7 @@ class _SlicedCrossEntropy(torch.autograd.Function):
         with torch.autocast(states.device.type, enabled=False):
             is_compact = weight.dtype in HALF and dtype == torch.float32  # it is then expanded in slices
             weight = weight if is_compact else weight.to(dtype)
-            ids = torch.tensor(own_ids, device=states.device) if own_ids else None
+            ids = constant_on(states.device, own_ids) if own_ids else None
             if own_rows is not None:  # what these rows add to the frozen ones
                 own_rows = (own_rows - weight[ids]).to(dtype)
             for start in range(0, len(targets), length):

@@ -27,5 +27,11 @@ def evaluation_mode(model: nn.Module) -> Iterator[None]:
         for module, name, buffer in slots:
             if id(buffer) in saved:
                 setattr(module, name, buffer)
-                if not torch.equal(buffer, saved[id(buffer)]):
-                    buffer.data = saved[id(buffer)]
+                _restore(buffer, saved[id(buffer)])
+
+
+def _restore(buffer: torch.Tensor, values: torch.Tensor) -> None:
+    if buffer.shape != values.shape:
+        buffer.data = values
+    elif not torch.equal(buffer, values):
+        buffer.data.copy_(values)  # a CUDA graph may hold its address

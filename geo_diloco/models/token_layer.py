@@ -8,6 +8,8 @@ import torch
 from peft.tuners.trainable_tokens import TrainableTokensLayer
 from torch import Tensor, nn
 
+from geo_diloco.devices.streams import constant_on
+
 
 class TokenRowsLayer(TrainableTokensLayer):  # type: ignore[misc]
     """Calls the frozen layer, which may be stored in half precision, and replaces the results of the trained rows.
@@ -21,7 +23,7 @@ class TokenRowsLayer(TrainableTokensLayer):  # type: ignore[misc]
         if self.disable_adapters or self.merged or adapter is None:
             return output
         rows = self.trainable_tokens_delta[adapter]
-        ids = torch.tensor(self.token_indices[adapter], device=x.device)  # in ascending order
+        ids = constant_on(x.device, self.token_indices[adapter])  # in ascending order
         if isinstance(self.base_layer, nn.Embedding):
             places = torch.searchsorted(ids, x.contiguous()).clamp_max(len(ids) - 1)
             scale = self._get_embed_scale()

@@ -351,8 +351,9 @@ class _GradientPasses:
                     scaler=self._precision.scaler,
                     fast=self._fast,
                 )
-                if self._fast.copies_weights:  # a graph calls no hooks
-                    self._check_memory()
+                if self._fast.copies_weights:
+                    self._fast.end_passes()
+                    self._check_memory()  # a graph calls no hooks
                 if loss is not None:
                     return loss
             except StepInterrupted:

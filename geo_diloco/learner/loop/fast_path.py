@@ -41,6 +41,8 @@ JOB_SECONDS_MIN = 120.0
 """A job whose plain passes take less than this would not repay a compilation."""
 GRAPH_SECONDS_MAX = 0.3
 """A longer pass hides its launches, and should stay open to interruptions."""
+GRAPH_ROOM = 1.25
+"""The memory of two compiled passes, over that of a plain one."""
 SLOWDOWN_MAX = 1.05
 """A stage that takes longer by this factor is slower. A smaller difference may be chance."""
 COMPILER_NEEDS = "it needs a C and C++ compiler, Python's headers and, for a GPU, Triton (on Windows, triton-windows)"
@@ -103,14 +105,21 @@ class FastPath:
         self._graphs = None
         self._weights = None
 
+    def end_passes(self) -> None:
+        """Leave the optimizer as much memory as plain passes do. Only graphs need the copies to stay where they are."""
+        if not self._uses_graphs:
+            self.release()
+
     def use_less_memory(self) -> bool:
         """Give up the last stage that takes memory. Return False if none does."""
-        was_in_use = self._weights is not None
-        if was_in_use and not self._uses_graphs:
-            self._may_copy_weights = False
+        if not self.copies_weights:
+            return False
+        stage = "CUDA graphs" if self._uses_graphs else "bfloat16 copies of the weights"
+        self._learner._note("memory", f"out of memory; retrying the batch without {stage}")
+        self._may_copy_weights = self._uses_graphs
         self._uses_graphs = False
         self.release()
-        return was_in_use
+        return True
 
     def close(self) -> bool:
         """Go back to plain passes. Return False if they were plain already."""
@@ -202,21 +211,24 @@ class FastPath:
 
     def _with_graphs(self, passes: Passes, rows: Batch, plain: Trial, compiled: Trial) -> Trial:
         """Return the trial with graphs if they are kept, and otherwise `compiled`."""
-        if self._weights is None or compiled.seconds > GRAPH_SECONDS_MAX or not self._has_room_for_graphs():
+        if not self.copies_weights or compiled.seconds > GRAPH_SECONDS_MAX or not self._has_room_for_graphs():
             return compiled
         self._uses_graphs = True
         trial = self._trial(passes, rows)
         if self._uses_graphs and trial.seconds <= SLOWDOWN_MAX * compiled.seconds and not difference(trial, plain):
             return trial
         self._uses_graphs = False
-        self._graphs = None
+        self.release()
         return compiled
 
     def _has_room_for_graphs(self) -> bool:
         """Graphs keep a pass's memory to themselves, so the optimizer and the evaluation need other memory."""
         if not has_graphs(self._device):
             return False
-        return free_memory(self._device) > int(device_module(self._device).max_memory_allocated(self._device))
+        module = device_module(self._device)
+        plain_bytes = int(module.max_memory_allocated(self._device) - module.memory_allocated(self._device))
+        needed = GRAPH_ROOM * plain_bytes + self._learner.state.pending_optimizer_bytes()
+        return free_memory(self._device) > needed
 
     def _trial(self, passes: Passes, rows: Batch) -> Trial:
         def compute_loss() -> Tensor:

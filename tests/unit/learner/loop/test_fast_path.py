@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import weakref
 from dataclasses import replace
 
 import numpy as np
@@ -279,11 +280,18 @@ def test_graphs_are_replayed_on_new_rows_and_made_again_after_a_pause(recordings
     assert_like_plain(peer, 0.05)
 
 
-def test_the_graphs_are_bounded(recordings):
+def test_the_graphs_are_bounded_and_make_room_once_their_shapes_are_gone(recordings):
     cache = graphs.GraphCache(torch.device("cpu"))
-    for size in [*range(graphs.GRAPHS_MAX + 1), 1, 0]:
-        cache.call(lambda values: (values,), torch.ones(size), variant=None)
-    assert len(recordings) == 1, "the oldest shape was forgotten"
+
+    def count_after(sizes):
+        for size in sizes:
+            assert cache.call(lambda values: (values.sum(),), torch.ones(size), variant=None) == (size,)
+        return len(recordings)
+
+    assert count_after([*range(40)] * 9) == graphs.GRAPHS_MAX
+    assert count_after([0, *[50] * graphs.MISSES_MAX]) == graphs.GRAPHS_MAX
+    assert count_after([50, 50]) == graphs.GRAPHS_MAX + 1
+    assert len(cache._recordings) == 1
 
 
 @pytest.mark.parametrize("error", [RuntimeError("called a synchronizing operation"), torch.OutOfMemoryError()])
@@ -297,14 +305,26 @@ def test_passes_that_cannot_be_recorded_stay_compiled(monkeypatch, recordings, e
     assert_like_plain(peer, 0.05)
 
 
-def test_the_copies_of_the_weights_go_before_the_micro_batch_shrinks(monkeypatch):
+@pytest.mark.parametrize("method", ["__init__", "backward"])
+def test_the_copies_of_the_weights_go_before_the_micro_batch_shrinks(monkeypatch, method):
     def without_room():
-        monkeypatch.setattr(fast_path.HalfWeights, "backward", lambda *_: torch.empty(1 << 50))
+        monkeypatch.setattr(fast_path.HalfWeights, method, lambda *_: torch.empty(1 << 50))
         return tokens(seed=1)
 
     peer = Peer([tokens(), without_room], dtype=torch.bfloat16).train()
-    assert peer.verdict.startswith("compiled in")
+    assert peer.port.notes[-2].startswith("compiled in")
+    assert peer.verdict.endswith("without bfloat16 copies of the weights")
     assert_like_plain(peer, 0.05)
+
+
+def test_without_graphs_the_optimizer_finds_no_copies_of_the_weights(monkeypatch):
+    copies, step = weakref.WeakSet(), loop.optimizer_step
+    made, alive = [], []
+    refresh = fast_path.HalfWeights.refresh
+    monkeypatch.setattr(fast_path.HalfWeights, "refresh", lambda self: made.append(copies.add(self)) or refresh(self))
+    monkeypatch.setattr(loop, "optimizer_step", lambda *args, **kw: alive.append(len(copies)) or step(*args, **kw))
+    Peer([tokens()] * 2, dtype=torch.bfloat16).train()
+    assert made and alive == [0, 0]
 
 
 def test_kernels_are_kept_in_a_bounded_cache_of_the_user(monkeypatch, tmp_path):
