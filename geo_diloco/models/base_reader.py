@@ -7,7 +7,8 @@ those rules, but applies them only while it loads a whole model.
 from __future__ import annotations
 
 import copy
-from collections.abc import Callable, Mapping
+import re
+from collections.abc import Callable, Container, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, Final, NamedTuple
@@ -15,6 +16,7 @@ from typing import Any, Final, NamedTuple
 import torch
 from torch import Tensor
 
+from geo_diloco.models.completeness import check_base, outside_towers
 from geo_diloco.models.tensor_files import FileTensor
 from geo_diloco.models.vocabulary import padded
 
@@ -93,6 +95,20 @@ def find_tensors(
     own = {name: each for name, each in own.items() if each.like.shape == state[name].shape}
     tied = {id(state[name]): each for name, each in own.items()}  # a tied weight may be stored under one name only
     return {name: own.get(name) or tied[id(tensor)] for name, tensor in state.items() if id(tensor) in tied}
+
+
+def check_stored(skeleton: Any, stored: Mapping[str, FileTensor], source: str, found: Container[str]) -> None:
+    """Raise ModelError unless the files load whole, where `find_tensors` has `found` these names. Reads no tensor."""
+    state = skeleton.state_dict(keep_vars=True)
+    missing = _unexcused(skeleton, "missing", [name for name in state if name not in found])
+    unused = _unexcused(skeleton, "unexpected", _by_model_name(skeleton, state, stored).keys() - state.keys())
+    check_base(skeleton, source, outside_towers(skeleton, missing), unused)
+
+
+def _unexcused(skeleton: Any, kind: str, names: Iterable[str]) -> list[str]:
+    """Leave out the names that the family's class tells transformers not to report."""
+    patterns = getattr(skeleton, f"_keys_to_ignore_on_load_{kind}", None) or ()
+    return [name for name in names if not any(re.search(pattern, name) for pattern in patterns)]
 
 
 def _by_model_name(skeleton: Any, state: dict[str, Tensor], stored: Mapping[str, FileTensor]) -> dict[str, BaseTensor]:

@@ -1,6 +1,7 @@
 """Store and read the frozen weights of a LoRA run, or the initial weights of a script run.
 
-They are the pretrained model's safetensors files, unchanged, so one digest verifies a copy from the hub or from a peer.
+They are the pretrained model's safetensors files. Unless their names need repair, they are unchanged, so one digest
+verifies a copy from the hub or from a peer.
 """
 
 from __future__ import annotations
@@ -16,8 +17,9 @@ from torch import Tensor
 
 from geo_diloco.manifest import Asset, ModelSpec, RunManifest
 from geo_diloco.models.base_reader import find_tensors
+from geo_diloco.models.completeness import has_wrappers, plain_tensors
 from geo_diloco.models.hub import weight_files
-from geo_diloco.models.tensor_files import FileTensor, tensors_in_files
+from geo_diloco.models.tensor_files import FileTensor, tensors_in_files, write_in_slices
 
 BASE_PREFIX = "base/"
 NEW_WEIGHTS = "base/new.safetensors"
@@ -32,10 +34,21 @@ def base_assets(manifest: RunManifest) -> list[Asset]:
 
 
 def write_base(spec: ModelSpec, assets: Path) -> None:
-    """Add the pretrained weights to the assets. A local folder is copied, because its owner may overwrite it."""
+    """Add the pretrained weights to the assets. A local folder is copied, because its owner may overwrite it.
+
+    Tensors that were saved inside a wrapper get their plain names, which every peer and every script can load.
+    """
     (assets / BASE_PREFIX).mkdir(parents=True, exist_ok=True)
     for path in weight_files(spec):
-        (shutil.copyfile if spec.revision is None else link_or_copy)(path, assets / BASE_PREFIX / path.name)
+        target = assets / BASE_PREFIX / path.name
+        if has_wrappers(path):
+            stored = plain_tensors([path])
+            target.unlink(missing_ok=True)  # it may be a link into the hub's cache
+            write_in_slices(
+                target, {key: (each.on_meta(), map(FileTensor.map, [each])) for key, each in stored.items()}
+            )
+        else:
+            (shutil.copyfile if spec.revision is None else link_or_copy)(path, target)
 
 
 def link_or_copy(source: Path, target: Path) -> None:

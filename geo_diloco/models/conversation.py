@@ -22,13 +22,16 @@ from geo_diloco.devices.accelerators import attention_for_any_length
 from geo_diloco.devices.memory import is_out_of_memory
 from geo_diloco.errors import DataError, ModelError
 from geo_diloco.manifest import ModelSpec
-from geo_diloco.models.base_reader import find_tensors
+from geo_diloco.models.base_reader import check_stored, find_tensors
 from geo_diloco.models.builder import empty_base, load_frozen
 from geo_diloco.models.card import GENERATION_FILE
+from geo_diloco.models.completeness import check_adapter, outside_towers, plain_name, plain_tensors
 from geo_diloco.models.frozen import Placement
 from geo_diloco.models.hub import generation_config_file, load_pretrained, no_progress_bar, weight_files
+from geo_diloco.models.initial_adapter import stored_key
 from geo_diloco.models.kernels import use_reference_kernels_on_cpu
-from geo_diloco.models.tensor_files import tensors_in_files
+from geo_diloco.models.lora import base_name
+from geo_diloco.models.wrappers import wrapper_names
 
 _DECODING = {"skip_special_tokens": True, "clean_up_tokenization_spaces": False}
 Messages = Sequence[dict[str, Any]]
@@ -202,7 +205,10 @@ def _load_compact(spec: ModelSpec, placement: Placement) -> Any:
 
     model: Any = empty_base(spec).requires_grad_(False)
     try:
-        load_frozen(model, find_tensors(model, tensors_in_files(weight_files(spec))), placement)
+        stored = plain_tensors(weight_files(spec))
+        sources = find_tensors(model, stored)
+        check_stored(model, stored, str(spec.pretrained), sources)
+        load_frozen(model, sources, placement)
         if (settings := generation_config_file(spec)) is not None:
             model.generation_config = GenerationConfig.from_pretrained(settings.parent)
     except (SafetensorError, OSError, ValueError) as error:
@@ -212,23 +218,46 @@ def _load_compact(spec: ModelSpec, placement: Placement) -> Any:
     return model
 
 
-def with_adapter(base: Any, folder: Path, rows: int) -> Any:
-    """Load an adapter onto its base, whose embeddings grow to `rows` if the adapter added tokens."""
+def with_adapter(base: Any, folder: Path, rows: int, whole: Any) -> Any:
+    """Load an adapter onto its base, whose embeddings grow to `rows` if the adapter added tokens.
+
+    `whole` is the config in the base's files. Raises ModelError unless the adapter loads whole.
+    """
     from peft import PeftModel
     from transformers import GenerationConfig
 
     try:
         with no_progress_bar(quiet=True), warnings.catch_warnings():
-            warnings.filterwarnings("ignore", "Found unexpected adapter keys: .*language_model")  # see wrappers.py
+            warnings.filterwarnings("ignore", ".*Found (missing|unexpected) adapter keys")  # checked below
             fit_embeddings(base, rows)
             model = PeftModel.from_pretrained(base, os.fspath(folder))
+            missing, unused = _load_by_plain_names(model, folder, whole)
         if (folder / GENERATION_FILE).exists():
             model.generation_config = base.generation_config = GenerationConfig.from_pretrained(folder)
     except Exception as error:  # a damaged folder can raise anything
         if is_out_of_memory(error):
             raise
         raise ModelError(f"the adapter in {folder} can't be loaded ({one_line(error)}); export it again") from error
+    check_adapter(str(folder), missing, unused)
     return model.eval()
+
+
+def _load_by_plain_names(model: Any, folder: Path, whole: Any) -> tuple[list[str], list[str]]:
+    """Load the adapter's weights also if they were saved in a wrapper. Return the missing and the unused names."""
+    from peft import get_peft_model_state_dict, load_peft_weights, set_peft_model_state_dict
+
+    weights = {plain_name(key): each for key, each in load_peft_weights(os.fspath(folder), device="cpu").items()}
+    if wrapper := wrapper_names(model, whole):
+        towers = tuple(f"{name}." for name in wrapper.tower_modules)
+        keys = [key for key in weights if not base_name(key).startswith(towers)]
+        weights = {wrapper.in_text_model(key): weights[key] for key in keys}
+    report = set_peft_model_state_dict(model, weights)
+    if model.active_peft_config.is_prompt_learning:  # its tensors are not in the model's state, and peft requires them
+        return [], []
+    saved = get_peft_model_state_dict(model, save_embedding_layers=False)
+    absent = saved.keys() - weights.keys()
+    missing = [base_name(key) for key in map(stored_key, report.missing_keys) if key in absent]
+    return outside_towers(model.get_base_model(), missing), report.unexpected_keys
 
 
 def fit_embeddings(model: Any, rows: int) -> None:

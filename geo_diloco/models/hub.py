@@ -24,6 +24,7 @@ from geo_diloco.common.observability import one_line
 from geo_diloco.errors import ModelError
 from geo_diloco.manifest import ModelSpec, RunManifest, names_code
 from geo_diloco.models.base_reader import MXFP4
+from geo_diloco.models.completeness import WRAPPERS, check_base, has_wrappers, outside_head, outside_towers
 from geo_diloco.models.families import auto_class
 from geo_diloco.models.heads import label_settings, model_class
 from geo_diloco.models.vocabulary import mean_row
@@ -48,48 +49,35 @@ def with_config(spec: ModelSpec, *, any_head: bool = False) -> ModelSpec:
 
 
 def load_pretrained(spec: ModelSpec, dtype: torch.dtype = torch.float32) -> nn.Module:
-    """Load the model with its stored weights."""
+    """Load the model with its stored weights. Raises ModelError unless they load whole."""
     if spec.architecture is not None:
         return load_with_head(spec, dtype)[0]
     config, revision = _load_config(spec)
     if revision is not None:
         weight_files(replace(spec, revision=revision))  # transformers would download them with its own bar
     try:
-        with no_progress_bar():
-            model: nn.Module = auto_class(config).from_pretrained(
-                os.path.expanduser(str(spec.pretrained)),
-                config=config,
-                revision=revision,
-                trust_remote_code=False,
-                dtype=dtype,
-                **LOAD_OPTIONS,
-            )
+        model, report = _read_weights(auto_class(config), replace(spec, revision=revision), config, dtype)
     except Exception as error:  # a damaged folder can raise anything
         raise ModelError(
             f"model.pretrained = {spec.pretrained!r} can't be loaded: {one_line(error)}; it must be a causal language "
             "model with safetensors weights, as `save_pretrained` writes them"
         ) from error
+    missing = outside_towers(model, _unloaded(report))
+    check_base(model, str(spec.pretrained), missing, report["unexpected_keys"])
     if spec.stored_vocab_size is not None:
         _add_rows(model, spec.stored_vocab_size, spec.config or {})
     return model
 
 
 def load_with_head(spec: ModelSpec, dtype: torch.dtype) -> tuple[nn.Module, list[str]]:
-    """Load a script run's model. Also return the names of the weights that the seed gives, as the files lack them."""
+    """Load a script run's model. Also return the names of the weights that the seed gives, such as a new head's."""
     config, revision = _load_config(spec, any_head=True)
     kind = model_class(config.model_type, str(spec.architecture))
+    has_new_head = bool(spec.labels) or spec.architecture not in (config.architectures or ())
     try:
-        with no_progress_bar(quiet=True), torch.random.fork_rng(devices=[]):
+        with torch.random.fork_rng(devices=[]):
             torch.default_generator.manual_seed(spec.seed)
-            model, report = kind.from_pretrained(
-                os.path.expanduser(str(spec.pretrained)),
-                config=config,
-                revision=revision,
-                dtype=dtype,
-                ignore_mismatched_sizes=bool(spec.labels),
-                output_loading_info=True,
-                **LOAD_OPTIONS,
-            )
+            model, report = _read_weights(kind, replace(spec, revision=revision), config, dtype)
             for name in sorted(report["missing_keys"]):
                 if name.endswith("masked_spec_embed"):  # transformers leaves this one as uninitialised memory
                     model.get_parameter(name).detach().uniform_()
@@ -98,9 +86,35 @@ def load_with_head(spec: ModelSpec, dtype: torch.dtype) -> tuple[nn.Module, list
             f"model.pretrained = {spec.pretrained!r} can't be loaded as a {spec.architecture}: {one_line(error)}; it "
             "must have safetensors weights, as `save_pretrained` writes them"
         ) from error
+    new = _unloaded(report)
+    check_base(
+        model, str(spec.pretrained), outside_head(model, new) if has_new_head else new, report["unexpected_keys"]
+    )
     if spec.stored_vocab_size is not None:
         _add_rows(model, spec.stored_vocab_size, spec.config or {})
-    return model, sorted({*report["missing_keys"], *(name for name, *_ in report["mismatched_keys"])})
+    return model, new
+
+
+def _read_weights(kind: Any, spec: ModelSpec, config: Any, dtype: torch.dtype) -> tuple[nn.Module, dict[str, Any]]:
+    """Return the model, and transformers' report on the tensors that it did not load."""
+    files = weight_files(spec)
+    with no_progress_bar(quiet=True):
+        model, report = kind.from_pretrained(
+            os.path.expanduser(str(spec.pretrained)),
+            config=config,
+            revision=spec.revision,
+            trust_remote_code=False,
+            dtype=dtype,
+            key_mapping=dict(WRAPPERS) if any(map(has_wrappers, files)) else None,
+            ignore_mismatched_sizes=True,  # they are reported, and then count as missing
+            output_loading_info=True,
+            **LOAD_OPTIONS,
+        )
+    return model, report
+
+
+def _unloaded(report: Mapping[str, Any]) -> list[str]:
+    return sorted({*report["missing_keys"], *(name for name, *_ in report["mismatched_keys"])})
 
 
 def _add_rows(model: Any, stored_size: int, config: Mapping[str, Any]) -> None:

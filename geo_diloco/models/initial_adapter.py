@@ -9,7 +9,7 @@ import json
 import math
 import os
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Set
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, NoReturn
@@ -24,6 +24,7 @@ from geo_diloco.common.observability import one_line
 from geo_diloco.errors import ModelError
 from geo_diloco.manifest import LoraSpec, ModelSpec, RunManifest
 from geo_diloco.models.card import BUFFERS_FILE
+from geo_diloco.models.completeness import check_adapter, outside_towers, plain_name
 from geo_diloco.models.hub import find_file, with_config
 from geo_diloco.models.lora import base_name, targets_of_parameters
 from geo_diloco.models.wrappers import WrapperNames
@@ -42,6 +43,9 @@ _OTHER_COMPUTATIONS = (
 )
 _EXPERT_OPTIONS = ("rank_pattern", "alpha_pattern", "target_parameters")
 """The options that peft sets by itself for fused experts."""
+_TARGET_OPTIONS = ("target_modules", "exclude_modules", "layers_to_transform", "layers_pattern")
+_PARTNERS = (("_A", "_B"), ("_B", "_A"))
+_WITHIN_PEFT = re.compile(r"\.(base_layer|original_module|modules_to_save|token_adapter|lora_[AB])(\.|$)")
 
 
 def with_adapter_base(manifest: RunManifest, note: Callable[[str], None]) -> RunManifest:
@@ -128,7 +132,7 @@ def changes_module(lora: LoraSpec | None, name: str) -> bool:
 def _keys(name: str, weights: Path) -> list[str]:
     try:
         with safe_open(weights, "pt") as file:
-            return list(file.offset_keys())
+            return [plain_name(key) for key in file.offset_keys()]
     except (SafetensorError, OSError) as error:
         raise _unreadable_error(name, error) from error
 
@@ -221,8 +225,9 @@ def adapter_weights(lora: LoraSpec, model: nn.Module, wrapper: WrapperNames | No
     trained, weights = named_trainable(model), {}
     chosen = {id(each): name for name, each in trained.items()}  # tied rows have two names
     parameters = model.named_parameters(remove_duplicate=False)
-    aliases = {_stored_key(name): chosen[id(each)] for name, each in parameters if id(each) in chosen}
-    for key, tensor in load_file(_weights_file(adapter)).items():
+    aliases = {stored_key(name): chosen[id(each)] for name, each in parameters if id(each) in chosen}
+    for stored, tensor in load_file(_weights_file(adapter)).items():
+        key = plain_name(stored)
         name = aliases.get(key if wrapper is None else wrapper.in_text_model(key), "")
         if name not in trained or tensor.shape[1:] != trained[name].shape[1:]:
             raise ModelError(f"the adapter's {key[:200]} does not fit model.pretrained and model.lora; {remedy}")
@@ -231,10 +236,33 @@ def adapter_weights(lora: LoraSpec, model: nn.Module, wrapper: WrapperNames | No
         if weights[name][rows].shape != tensor.shape:
             raise ModelError(f"the adapter's {key[:200]} does not fit model.pretrained; correct the adapter's base")
         weights[name][rows] = tensor.float()
+    loaded = {key for key, name in aliases.items() if name in weights}
+    check_adapter(lora.adapter, _missing_keys(_config_of(lora), model, aliases.keys(), loaded), ())
     return weights
 
 
-def _stored_key(name: str) -> str:
+def _missing_keys(config: Mapping[str, Any], model: Any, trained: Set[str], loaded: Set[str]) -> list[str]:
+    """Return the tensors that an adapter's config or its other tensors promise, and that were not loaded."""
+    from peft import LoraConfig
+    from peft.tuners.tuners_utils import check_target_module_exists
+    from transformers.pytorch_utils import Conv1D
+
+    targets = LoraConfig(**{key: config.get(key) for key in _TARGET_OPTIONS})
+    base = model.get_base_model()
+    promised = {key.replace(old, new) for key in loaded for old, new in _PARTNERS} & trained
+    for name, module in base.named_modules():
+        layer = getattr(module, "base_layer", module)
+        is_linear = isinstance(layer, nn.Linear | Conv1D) and not _WITHIN_PEFT.search(name)
+        if is_linear and targets.target_modules and check_target_module_exists(targets, name):
+            promised |= {f"base_model.model.{name}.lora_{side}.weight" for side in "AB"}
+    heads = [f".{each}." for each in config.get("modules_to_save") or ()]
+    promised |= {key for key in trained if any(head in key for head in heads)}
+    if config.get("trainable_token_indices") and not any(TOKEN_ROWS in key for key in loaded):
+        promised |= {key for key in trained if TOKEN_ROWS in key}
+    return outside_towers(base, map(base_name, promised - loaded))
+
+
+def stored_key(name: str) -> str:
     """Return the key under which peft saves a trained parameter."""
     return re.sub(r"(\.modules_to_save)?\.default(?=\.|$)", "", name)
 

@@ -33,7 +33,7 @@ from geo_diloco.data.tokenizer_files import (
 from geo_diloco.errors import ModelError
 from geo_diloco.manifest import DataSpec, ModelSpec, RunManifest, SyncSpec
 from geo_diloco.models.base_files import store_originals
-from geo_diloco.models.base_reader import MXFP4, find_tensors, has_mxfp4
+from geo_diloco.models.base_reader import MXFP4, check_stored, find_tensors, has_mxfp4
 from geo_diloco.models.base_weights import (
     NEW_WEIGHTS,
     is_large_base,
@@ -177,7 +177,7 @@ def _prepare_for_script(spec: ModelSpec, assets: Path, note: Note) -> tuple[Mode
     write_base(spec, assets)
     loaded, new = load_with_head(spec, _base_dtype(assets))
     if new:
-        note(f"{spec.pretrained} lacks {len(new)} tensor(s), such as {new[0]}; they begin with random values")
+        note(f"{len(new)} tensor(s) are new for this task, such as {new[0]}; they begin with random values")
     _save_fixed({name: loaded.state_dict()[name].clone() for name in new}, assets / NEW_WEIGHTS)
     spec = _with_actual_tying(spec, loaded)
     _write_generation_config(spec, loaded, assets / GENERATION_CONFIG)
@@ -194,7 +194,7 @@ def _prepare_for_script(spec: ModelSpec, assets: Path, note: Note) -> tuple[Mode
 def _base_dtype(assets: Path) -> torch.dtype:
     try:
         return stored_dtype(assets)
-    except (SafetensorError, ValueError):  # loading the model explains it
+    except SafetensorError, ValueError:  # loading the model explains it
         return torch.float32
 
 
@@ -384,12 +384,16 @@ def _prepare_lora(
 
 
 def _has_all_weights(spec: ModelSpec, assets: Path) -> bool:
+    """Return whether the base can be read without transformers. Raises ModelError if it would load only in part."""
     skeleton = shared_skeleton(replace(spec, lora=None))
     try:
         sources = find_tensors(skeleton, stored_tensors(assets), spec.stored_vocab_size)
-    except (SafetensorError, RuntimeError, ValueError):  # loading the model explains it
+    except SafetensorError, RuntimeError, ValueError:  # loading the model explains it
         return False
-    return all(name in sources for name, _ in skeleton.named_parameters())
+    if any(name not in sources for name, _ in skeleton.named_parameters()):
+        return False
+    check_stored(skeleton, stored_tensors(assets), str(spec.pretrained), sources)
+    return True
 
 
 def _prepare_from_files(

@@ -24,7 +24,7 @@ from geo_diloco.learner.loop.builtin import mixed_precision
 from geo_diloco.manifest import ModelSpec, RunManifest
 from geo_diloco.models.base_files import write_tokenizer_files
 from geo_diloco.models.base_weights import is_large_base, stored_precision
-from geo_diloco.models.builder import build_model
+from geo_diloco.models.builder import build_model, make_config
 from geo_diloco.models.conversation import ChatModel, fit_embeddings, load_placed, with_adapter
 from geo_diloco.models.frozen import Placement
 from geo_diloco.models.hub import find_file, with_config
@@ -117,8 +117,10 @@ class ChatOpener:
         config = _read_json(folder / ADAPTER_CONFIG)
         base = ModelSpec(pretrained=str(config.get("base_model_name_or_path")), revision=config.get("revision"))
         tokenizer = open_tokenizer(str(folder)) if has_tokenizer(folder) else _tokenizer_of(base)
+        base = with_config(base)
         chat = self._load(base, tokenizer)
-        return _with_and_without_adapter(replace(chat, model=with_adapter(chat.model, folder, len(tokenizer))))
+        model = with_adapter(chat.model, folder, len(tokenizer), make_config(base.config or {}))
+        return _with_and_without_adapter(replace(chat, model=model))
 
     def _open_whole(
         self, name: str, *, with_base: bool, needs_tokenizer: bool, run: tuple[RunManifest, RunDir] | None = None

@@ -106,7 +106,7 @@ def test_defaults_fit_the_model_and_from_scratch_needs_no_weights(tmp_path: Path
         ("", {"vocab_size": 100}, "the model has 100"),
         ("", {"model_type": "homemade"}, "own code is never run"),
         ("", {"quantization_config": {"quant_method": "gptq"}}, "is quantized"),
-        ("", {"hidden_size": 32}, "can't be loaded"),
+        ("", {"hidden_size": 32}, "would load only in part"),
     ],
 )
 def test_unusable_models_are_refused(tmp_path: Path, toml: str, edits: dict[str, Any], message: str) -> None:
