@@ -28,21 +28,22 @@ def amend(
     key: OwnerKey = None,
     contacts: options.Contacts = None,
     wait: Annotated[bool, typer.Option(help="Wait until a majority of electors has stored the change.")] = True,
+    yes: options.Yes = False,
 ) -> None:
     """Change a running run's stop rule, learning rate, batch, mixture or other settings (owner only).
 
-    If connected peers are too old for the change, it names them and, on a terminal, asks first.
+    If connected peers are too old for the change, it names them and asks first.
     """
     from geo_diloco.cli.monitor.status_text import amended_lines
     from geo_diloco.node import amend as order
 
     shown = []
     with keep_talking("amending the run") as stop_talking:
+        ask = options.confirmer("Amend the run anyway?", stop_talking, yes=yes)
 
         def confirm(warning: str) -> bool:
-            stop_talking()
             shown.append(warning)
-            return options.confirm_warning(warning, "Amend the run anyway?")
+            return ask(warning)
 
         where = locate(run, SERVERS if key else OWNER)
         done = order(where, settings, key=key, contacts=contacts or (), wait=wait, confirm=confirm)
@@ -65,6 +66,7 @@ def finish(
     key: OwnerKey = None,
     contacts: options.Contacts = None,
     wait: Annotated[bool, typer.Option("--wait", help="Return only once the run is finished.")] = False,
+    yes: options.Yes = False,
 ) -> None:
     """End a run, now or after a cooldown, and merge the learners' last work (owner only).
 
@@ -75,11 +77,7 @@ def finish(
 
     tokens = 0 if cooldown is None else parse_flag("--cooldown", cooldown, num_tokens)
     with keep_talking("finishing the run") as stop_talking:
-
-        def confirm(warning: str) -> bool:
-            stop_talking()
-            return options.confirm_warning(warning, "Cool the run down anyway?")
-
+        confirm = options.confirmer("Cool the run down anyway?", stop_talking, yes=yes)
         where = locate(run, SERVERS if key else OWNER)
         outcome = order(where, key=key, contacts=contacts or (), wait=wait, cooldown=tokens, confirm=confirm)
     answer(outcome)
@@ -114,7 +112,7 @@ def reform(
     key: OwnerKey = None,
     contacts: options.Contacts = None,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Only show what would be done.")] = False,
-    yes: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")] = False,
+    yes: options.Yes = False,
     force: Annotated[
         bool,
         typer.Option(

@@ -69,6 +69,7 @@ def snapshots(
     ] = False,
     delete: Annotated[int | None, typer.Option(metavar="N", help="Delete a kept snapshot from this server.")] = None,
     key: OwnerKey = None,
+    yes: options.Yes = False,
 ) -> None:
     """List the best, periodic and kept snapshots of a founder or standby.
 
@@ -81,11 +82,7 @@ def snapshots(
         options.say(delete_snapshot(folder, delete), err=as_json)
     if keep:
         with keep_talking("keeping a snapshot") as stop_talking:
-
-            def confirm(warning: str) -> bool:
-                stop_talking()
-                return options.confirm_warning(warning, "Keep the snapshot anyway?")
-
+            confirm = options.confirmer("Keep the snapshot anyway?", stop_talking, yes=yes)
             outcome = keep_snapshot(folder, key=key, confirm=confirm)
         options.say(outcome, err=as_json)
     found = list_snapshots(folder)
@@ -116,7 +113,7 @@ def rollback(
     run_dir: ServingFolder = None,
     snapshot: Annotated[str, typer.Option(metavar="best|N", help="A snapshot from `snapshots`.")] = "best",
     key: OwnerKey = None,
-    yes: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")] = False,
+    yes: options.Yes = False,
     cancel: Annotated[
         bool, typer.Option("--cancel", help="End an interrupted rollback, and continue from the current weights.")
     ] = False,

@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import os
 import re
+from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
@@ -16,7 +17,7 @@ import typer
 from geo_diloco.cli import options
 from geo_diloco.cli.gguf import GgufType, add_gguf, converter_for
 from geo_diloco.cli.group_run import Detach, result_lines, serving
-from geo_diloco.cli.init_advice import CommandOf, advised
+from geo_diloco.cli.init_advice import Accept, CommandOf, advised
 from geo_diloco.cli.monitor.notices import keep_talking
 from geo_diloco.cli.options import answer, flag_words, peer_config, request_words, say
 from geo_diloco.cli.wrapping import wrapped
@@ -64,6 +65,7 @@ def finetune(
     ] = None,
     verbose: Annotated[bool, typer.Option("--verbose", help="Also print the logs of the run.")] = False,
     private: Annotated[bool, typer.Option("--private", help="Accepted as for `init`; the run always is.")] = False,
+    yes: Accept = False,
     **flags: Any,
 ) -> None:
     """Fine-tune a model, save it, and say whether to keep it.
@@ -96,7 +98,9 @@ def finetune(
     founder = peer_config_from(config.model_dump(include=_FOR_FOUNDER, exclude_unset=True))
     kind = AttendedRun if folder is None else partial(GroupRun, folder)
     run = kind(pending, founder, view.say, learner=config.model_copy(update=_ONLY_FOR_JOIN), detaches=detach)
-    _run(request, run, folder, view, to, converter, lambda other, is_repeated: finetune_command(other, more_words))
+    command_of = partial(finetune_command, more_words=more_words)
+    plan = partial(_plan, request, run, command_of, has_group=folder is not None, yes=yes)
+    _run(request, run, folder, view, to, converter, plan)
 
 
 options.add_flags(finetune, request=_REQUEST_FLAGS, settings=_SETTINGS)
@@ -115,7 +119,7 @@ def _run(
     view: RunView,
     to: Path | None,
     converter: GgufConverter | None,
-    command_of: CommandOf,
+    plan: Callable[[], RunManifest],
 ) -> None:
     from geo_diloco.serving.run import RunObserver
 
@@ -145,7 +149,7 @@ def _run(
             from geo_diloco.serving.result import ModelSaver
 
             import_libraries()
-        source = earlier or _plan(request, run, command_of, has_group=group is not None)
+        source = earlier or plan()
         if converter is not None:
             _check_converts(converter, source)
         show_download()
@@ -171,11 +175,11 @@ def _check_converts(converter: GgufConverter, source: RunManifest | Path) -> Non
         rehearse(converter, read_manifest(RunDir(source)) if isinstance(source, Path) else source)
 
 
-def _plan(request: RunRequest, run: AttendedRun, command_of: CommandOf, *, has_group: bool) -> RunManifest:
+def _plan(request: RunRequest, run: AttendedRun, command_of: CommandOf, *, has_group: bool, yes: bool) -> RunManifest:
     from geo_diloco.cli.plan_text import finetune_lines
 
     request = replace(request, device="cuda" if run.has_gpus() else "cpu", private=True)
-    _, plan = advised(request, command_of)
+    _, plan = advised(request, command_of, yes=yes)
     assert plan.recipe is not None
     say(wrapped("\n".join([*finetune_lines(plan.recipe, has_group=has_group), ""])))
     return plan.as_written()

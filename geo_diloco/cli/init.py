@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from geo_diloco.cli import options
-from geo_diloco.cli.init_advice import advised, has_terminal
+from geo_diloco.cli.init_advice import Accept, advised
 from geo_diloco.cli.monitor.notices import keep_talking
-from geo_diloco.cli.options import flag_words, say
+from geo_diloco.cli.options import flag_words, has_terminal, say
 from geo_diloco.cli.runs import SERVERS, locate
 from geo_diloco.common.observability import printable
 from geo_diloco.errors import ConfigError
@@ -28,6 +28,7 @@ if TYPE_CHECKING:
 def init(
     path: Annotated[Path, typer.Argument(help="File to write.")] = Path("run.toml"),
     force: Annotated[bool, typer.Option("--force", help="Overwrite the file if it exists.")] = False,
+    yes: Accept = False,
     **flags: Any,
 ) -> None:
     """Write a run manifest: the model, data and settings of a run.
@@ -47,13 +48,13 @@ def init(
     if request.needs_recipe and request.device is None:
         request = replace(request, device="cuda" if request.gpus or _ask_for_gpus() else "cpu")
 
-    def command_of(other: RunRequest, is_repeated: bool) -> str:
+    def command_of(other: RunRequest) -> str:
         other = replace(other, model=asked.model, from_run=asked.from_run, snapshot=asked.snapshot)
         other = replace(other, private=asked.private, device=asked.device)
-        words = flag_words({"force": force or is_repeated or None}) + options.request_words(other)
+        words = flag_words({"force": force or None}) + options.request_words(other)
         return command_line(["geo-diloco", "init", str(path), *words])
 
-    request, plan = advised(request, command_of, earlier)
+    request, plan = advised(request, command_of, earlier, yes=yes)
     _write_manifest(path, plan.text)
     lines = []
     if plan.recipe or plan.parameters:

@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable, Iterable
 from functools import cache
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Annotated, NamedTuple
 
 import typer
 
 from geo_diloco.cli.monitor.notices import keep_talking
-from geo_diloco.cli.options import say
+from geo_diloco.cli.options import has_terminal, say
 from geo_diloco.cli.wrapping import wrapped
 from geo_diloco.common.observability import printable
 from geo_diloco.errors import DataError, UserError
@@ -24,9 +23,11 @@ if TYPE_CHECKING:
 
 OFFERS_MAX = 3
 TRIALS_MAX = 8
+_GO_ON = "go on as it is"
 
-CommandOf = Callable[[RunRequest, bool], str]
-"""Writes out the command for a request. The second argument says that it would follow one that has succeeded."""
+CommandOf = Callable[[RunRequest], str]
+"""Writes out the command for a request."""
+Accept = Annotated[bool, typer.Option("--yes", help="Use the data as it is read, even if that looks unintended.")]
 
 
 class _Offer(NamedTuple):
@@ -34,14 +35,10 @@ class _Offer(NamedTuple):
     request: RunRequest
 
 
-def has_terminal() -> bool:
-    return sys.stdin is not None and sys.stdin.isatty() and sys.stderr.isatty()
-
-
 def advised(
-    request: RunRequest, command_of: CommandOf, earlier: RunManifest | None = None
+    request: RunRequest, command_of: CommandOf, earlier: RunManifest | None = None, *, yes: bool
 ) -> tuple[RunRequest, RunPlan]:
-    """Plan the request, or the one that the user prefers to it. Raises UserError."""
+    """Plan the request, or the one that the user prefers to it. `yes` accepts all doubts. Raises UserError."""
 
     @cache
     def note(text: str) -> None:
@@ -58,7 +55,14 @@ def advised(
             plan = _plan(request, note, advice, earlier)
         except DataError as error:
             raise _refusal(error, _offers(request, _alternatives(error, advice)), command_of) from error
-        preferred = (_raise_doubt(each, request, command_of) for each in _distinct(advice.doubts))
+        doubts = _distinct(advice.doubts)
+        questions = [each for each in doubts if each.needs_answer and not yes]
+        if questions and not has_terminal():
+            raise _unanswered(questions, request, command_of)
+        for doubt in doubts:
+            if doubt not in questions:
+                say(f"warning: {printable(doubt.problem)}", err=True)
+        preferred = (_ask(each, request, command_of) for each in questions)
         if (other := next(filter(None, preferred), None)) is None:
             return request, plan
         request = other
@@ -117,39 +121,49 @@ def _offers(request: RunRequest, alternatives: Iterable[Alternative]) -> list[_O
 def _refusal(error: DataError, offers: list[_Offer], command_of: CommandOf) -> DataError:
     if not offers:
         return DataError(_with_flags(str(error)))
-    commands = _offers_text(offers, command_of, is_repeated=False)
-    refusal = DataError(error.problem + commands)
+    return _with_commands(error.problem, _offers_text(offers, command_of))
+
+
+def _unanswered(doubts: list[Doubt], request: RunRequest, command_of: CommandOf) -> DataError:
+    problems = ". ".join(printable(each.problem) for each in doubts)
+    offers = _offers(request, (alternative for each in doubts for alternative in each.alternatives))
+    commands = f"{_offers_text(offers, command_of)}\nTo {_GO_ON}:\n  {printable(command_of(request))} --yes"
+    return _with_commands(f"{problems}. There is no terminal to ask on, so nothing was done.", commands)
+
+
+def _with_commands(problem: str, commands: str) -> DataError:
+    refusal = DataError(problem + commands)
     refusal.commands = commands
     return refusal
 
 
-def _raise_doubt(doubt: Doubt, request: RunRequest, command_of: CommandOf) -> RunRequest | None:
-    """Warn, or on a terminal ask. Return the request that the user prefers, if any."""
+def _ask(doubt: Doubt, request: RunRequest, command_of: CommandOf) -> RunRequest | None:
+    """Ask on the terminal. Return the request that the user prefers, if any."""
     offers = _offers(request, doubt.alternatives)
     warning = f"warning: {printable(doubt.problem)}"
-    if not (has_terminal() and offers):
-        say(warning + _offers_text(offers, command_of, is_repeated=True), err=True)
+    if not offers:
+        say(warning, err=True)
+        if not typer.confirm(f"{_GO_ON.capitalize()}?", err=True):
+            raise DataError("nothing was done", remedy="correct the data, and repeat the command")
         return None
-    choices = [*(printable(each.purpose) for each in offers), "go on as it is"]
+    choices = [*(printable(each.purpose) for each in offers), _GO_ON]
     say("\n".join([warning, *(f"  {number}. {text}" for number, text in enumerate(choices, 1))]), err=True)
     while not 1 <= (number := typer.prompt("What should the run do?", default=1, err=True)) <= len(choices):
         say(f"give a number from 1 to {len(choices)}", err=True)
     if number > len(offers):
         return None
     chosen: RunRequest = offers[number - 1].request
-    say(f"note: that is the same as\n  {command_of(chosen, True)}", err=True)
+    say(f"note: that is the same as\n  {command_of(chosen)}", err=True)
     return chosen
 
 
-def _distinct(doubts: Iterable[Doubt]) -> Iterable[Doubt]:
+def _distinct(doubts: Iterable[Doubt]) -> list[Doubt]:
     """Return one doubt for each set of remedies, since many files may raise the same."""
-    return {repr(each.alternatives): each for each in doubts}.values()
+    return list({(repr(each.alternatives), each.needs_answer): each for each in doubts}.values())
 
 
-def _offers_text(offers: Iterable[_Offer], command_of: CommandOf, *, is_repeated: bool) -> str:
-    return "".join(
-        f"\nTo {printable(purpose)}:\n  {printable(command_of(request, is_repeated))}" for purpose, request in offers
-    )
+def _offers_text(offers: Iterable[_Offer], command_of: CommandOf) -> str:
+    return "".join(f"\nTo {printable(purpose)}:\n  {printable(command_of(request))}" for purpose, request in offers)
 
 
 def _with_flags(text: str) -> str:

@@ -34,6 +34,7 @@ ConfigFile = Annotated[
     Path | None,
     typer.Option("--config", help="TOML file with values for these flags, such as save_every_s = 30."),
 ]
+Yes = Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")]
 
 
 def option(name: str) -> Any:
@@ -131,12 +132,25 @@ def confirm_plan(plan: str, question: str, *, yes: bool) -> bool:
         raise ConfigError("the input ended without an answer, so nothing was changed; add --yes to confirm") from None
 
 
-def confirm_warning(warning: str, question: str) -> bool:
-    """Print a warning, and ask whether to go on. Without a terminal, go on."""
-    say(f"warning: {warning}", err=True)
-    if sys.stdin is None or not sys.stdin.isatty():
-        return True
-    return typer.confirm(question, err=True)
+def has_terminal() -> bool:
+    """Return whether somebody can see a question and answer it."""
+    return sys.stdin is not None and sys.stdin.isatty() and sys.stderr.isatty()
+
+
+def confirmer(question: str, stop_talking: Callable[[], object], *, yes: bool) -> Callable[[str], bool]:
+    """Return a function that prints a warning and asks whether to go on. It raises ConfigError if nobody can answer."""
+
+    def confirm(warning: str) -> bool:
+        stop_talking()
+        if not (yes or has_terminal()):
+            raise ConfigError(
+                f"{warning}. There is no terminal to ask on, so nothing was changed",
+                remedy="to accept that, repeat the command with --yes",
+            )
+        say(f"warning: {warning}", err=True)
+        return yes or typer.confirm(question, err=True)
+
+    return confirm
 
 
 def answer(text: str) -> bool:

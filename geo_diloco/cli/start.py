@@ -95,6 +95,7 @@ def extend(
     group: GroupFlag = None,
     detach: Detach = False,
     as_json: Annotated[bool, typer.Option("--json", help="Print the invite and addresses as one JSON object.")] = False,
+    yes: options.Yes = False,
 ) -> None:
     """Reopen a finished run and serve it, as `start` does (owner only).
 
@@ -110,11 +111,7 @@ def extend(
 
         GroupFolder.existing(group)
     with keep_talking("waiting for the founder to leave") as stop_talking:
-
-        def confirm(warning: str) -> bool:
-            stop_talking()
-            return options.confirm_warning(warning, "Extend the run anyway?")
-
+        confirm = options.confirmer("Extend the run anyway?", stop_talking, yes=yes)
         stop = extend_run(folder, settings or (), confirm=confirm)
     limits = [
         f"{value:,g} {name}" if name == "minutes" else f"{value:,} {name}"

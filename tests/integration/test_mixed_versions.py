@@ -136,11 +136,16 @@ def test_an_amendment_or_extension_names_the_old_learner_that_it_would_eject(pee
     assert [named in each for each in warnings] == [True] * 3
 
 
-def test_without_a_terminal_an_amendment_warns_and_ejects(peers, tmp_path):
+def test_without_a_terminal_an_amendment_ejects_only_with_yes(peers, tmp_path):
     invite = peers.found()
     peers.learner("learner", invite, "--no-elector", code=released_code(WIRE_6))
     peers.wait_commits(2)
-    peers.start("amend", "amend", tmp_path / "founder", "--set", "interval_steps=8")
+    with pytest.raises(ConfigError, match=r"ejects these peers.*nothing was changed"):
+        amend(str(tmp_path / "founder"), ["interval_steps=8"])
+    peers.start("unasked", "amend", tmp_path / "founder", "--set", "interval_steps=8")
+    assert peers.ended("unasked") == ConfigError.exit_status
+    assert peers.status("founder")["amended"] == []
+    peers.start("amend", "amend", tmp_path / "founder", "--set", "interval_steps=8", "--yes")
     assert peers.ended("amend") == 0
     assert peers.log("amend").count("ejects these peers") == 1
     assert "amendment 1 is in force" in peers.log("amend")

@@ -24,6 +24,11 @@ class Doubt(NamedTuple):
     path: str = ""
     """The file of a source that it concerns."""
 
+    @property
+    def needs_answer(self) -> bool:
+        """Whether a file may be misread, or a setting would help. Other doubts only state a limit."""
+        return bool(self.path or self.alternatives)
+
 
 class DataRefusal(DataError):
     """Data that can't be read with the present settings."""

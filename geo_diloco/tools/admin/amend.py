@@ -38,7 +38,7 @@ from geo_diloco.protocol.reasons import Why
 from geo_diloco.runtime.net.client import fetch_status
 from geo_diloco.runtime.wire.signed import seal_amendment
 from geo_diloco.runtime.wire.status import RuleInfo, RunStatus
-from geo_diloco.tools.admin.ejection import declined_error, ejection_warning
+from geo_diloco.tools.admin.ejection import declined_error, ejection_warning, refuse_unasked
 from geo_diloco.tools.admin.locate import LocatedPeer
 from geo_diloco.tools.admin.owner import (
     ANSWER_S,
@@ -66,7 +66,7 @@ def amend(
     contacts: Sequence[str] = (),
     wait: bool = True,
     limit_s: float | None = None,
-    confirm: Callable[[str], bool] = lambda warning: True,
+    confirm: Callable[[str], bool] = refuse_unasked,
 ) -> dict[str, Any]:
     """Change settings of a running run, such as its stop rule, batch or mixture.
 
@@ -78,7 +78,7 @@ def amend(
         wait: Whether to wait until a majority of the electors has stored the amendment.
         limit_s: How long to search for the syncer, in seconds. The default is two leases, and at least 30.
         confirm: Called with a warning if the amendment would eject connected peers whose release can't read it. The
-            amendment is sent only if it returns True.
+            amendment is sent only if it returns True. By default, such an amendment is refused.
 
     Returns:
         A dict with the amendment's `number`, the names of the changed settings (`given`), the `rules` now in force

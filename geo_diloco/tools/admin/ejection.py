@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import NoReturn
 
 from geo_diloco.common.observability import printable
 from geo_diloco.errors import ConfigError
@@ -36,6 +37,14 @@ def ejection_warning(manifest: RunManifest, status: RunStatus, changes: Changes)
     if loses_majority(status, {each.peer for each in ejected}):
         warning += ". The other electors are no majority, so the run would stall until then"
     return warning
+
+
+def refuse_unasked(warning: str) -> NoReturn:
+    """Stand in for the `confirm` of a caller that gave none."""
+    raise ConfigError(
+        f"{warning}. Nobody could be asked, so nothing was changed",
+        remedy="to accept that, pass `confirm=lambda warning: True`",
+    )
 
 
 def declined_error() -> ConfigError:

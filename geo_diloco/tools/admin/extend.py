@@ -14,7 +14,6 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from geo_diloco import system
-from geo_diloco.common.observability import stderr_log
 from geo_diloco.common.wording import text_of
 from geo_diloco.errors import ConfigError, RefusedError, RunDirError
 from geo_diloco.manifest import RunManifest, RunRules, StopSpec
@@ -37,7 +36,7 @@ from geo_diloco.runtime.storage.archive import SnapshotArchive
 from geo_diloco.runtime.storage.chain import read_log, winning_chain
 from geo_diloco.runtime.wire.status import RunStatus, rule_infos
 from geo_diloco.tools.admin.amend import Proposal, parse_proposal
-from geo_diloco.tools.admin.ejection import declined_error, ejection_warning
+from geo_diloco.tools.admin.ejection import declined_error, ejection_warning, refuse_unasked
 from geo_diloco.tools.admin.owner import running_status
 
 LEAVE_S = 600.0
@@ -50,7 +49,9 @@ class _Plan(NamedTuple):
     ledger: Ledger
 
 
-def extend(run_dir: Path | str, settings: Sequence[str], *, confirm: Callable[[str], bool] | None = None) -> StopSpec:
+def extend(
+    run_dir: Path | str, settings: Sequence[str], *, confirm: Callable[[str], bool] = refuse_unasked
+) -> StopSpec:
     """Reopen a finished run with a higher limit, so that `found` or `geo-diloco start` continues it.
 
     If the founder is still running, it is asked to leave first. The finished model is kept as a snapshot. A run that
@@ -63,7 +64,7 @@ def extend(run_dir: Path | str, settings: Sequence[str], *, confirm: Callable[[s
             out, and the run then has no limit again.
         confirm: Called with a warning if peers of the run have a release that can't follow an extension, or if the
             folder lacks the snapshot from before a cooldown. The run is extended only if it returns True. By default
-            the warning is printed to stderr.
+            such an extension is refused.
 
     Returns:
         The new stop rule.
@@ -84,7 +85,6 @@ def extend(run_dir: Path | str, settings: Sequence[str], *, confirm: Callable[[s
             f"model: geo-diloco init --from {quoted} --data FILE"
         )
     plan = _plan(folder, manifest, settings)  # validate before stopping the founder
-    confirm = confirm or _print_warning
     ejection = ejection_warning(manifest, _founder_status(folder, manifest), plan.extension.changes)
     if ejection and not confirm(ejection):
         raise declined_error()
@@ -103,11 +103,6 @@ def extend(run_dir: Path | str, settings: Sequence[str], *, confirm: Callable[[s
     finally:
         held.release()
     return plan.stop
-
-
-def _print_warning(warning: str) -> bool:
-    stderr_log(None, level="info").note("extend", warning, level="warning")
-    return True
 
 
 def _founder_status(folder: RunDir, manifest: RunManifest) -> RunStatus:

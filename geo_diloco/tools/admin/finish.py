@@ -14,6 +14,7 @@ from geo_diloco.node.search import POLL_S
 from geo_diloco.protocol.amendments import AMENDABLE, Changes
 from geo_diloco.runtime.wire.status import RunStatus
 from geo_diloco.tools.admin.amend import DURABLE_S, Proposal, Propose, recorded_end, send_amendment
+from geo_diloco.tools.admin.ejection import refuse_unasked
 from geo_diloco.tools.admin.owner import OwnedRun, load_owned_run, open_finder
 from geo_diloco.tools.admin.snapshots import unused_mark, wait_kept_anywhere
 
@@ -33,7 +34,7 @@ def finish(
     contacts: Sequence[str] = (),
     wait: bool = False,
     cooldown: int = 0,
-    confirm: Callable[[str], bool] = lambda warning: True,
+    confirm: Callable[[str], bool] = refuse_unasked,
 ) -> str:
     """End a run with its closing round, and describe the outcome. The arguments and errors are those of `amend`.
 

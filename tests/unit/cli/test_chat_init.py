@@ -4,7 +4,6 @@ import json
 import random
 import re
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 from typer.testing import CliRunner
@@ -76,7 +75,7 @@ def test_the_stated_epochs_are_true(monkeypatch, kind, unused):
             {**({"text": text} if kind == "text" else {"prompt": "?", "answer": text}), "html": "<p>" * 50 * unused}
         )
     Path("rows.jsonl").write_bytes(jsonl(rows))
-    manifest, said = init("--data", "rows.jsonl", "--epochs", "2.5", "--learning-rate", "3e-4")
+    manifest, said = init("--data", "rows.jsonl", "--epochs", "2.5", "--learning-rate", "3e-4", "--yes")
     assert "about 2.5 epochs" in said and "rows.jsonl: about" in said and manifest.inner.learning_rate == 3e-4
     epoch = len(sequences("train")) * manifest.data.sequence_length
     assert manifest.stop.tokens / epoch == pytest.approx(2.5, rel=0.1)
@@ -115,7 +114,6 @@ def test_the_template_and_the_mask_can_be_chosen():
 
 @pytest.mark.parametrize(("answer", "hardware"), [("\n", "GPUs"), ("n\n", "CPUs")])
 def test_init_asks_on_a_terminal_what_the_learners_have(monkeypatch, answer, hardware):
-    terminal = SimpleNamespace(isatty=lambda: True)
-    monkeypatch.setattr("geo_diloco.cli.init_advice.sys", SimpleNamespace(stdin=terminal, stderr=terminal))
+    monkeypatch.setattr("geo_diloco.cli.init.has_terminal", lambda: True)
     result = CliRunner().invoke(app, ["init", "--epochs", "1"], input=answer, catch_exceptions=False)
     assert "train on GPUs?" in result.stderr and f"for learners on {hardware}" in result.stdout

@@ -340,6 +340,31 @@ def test_a_question_without_input_names_the_flag_that_answers_it(node: FakeNode)
         CliRunner().invoke(cli.app, ["reform", "a-run", "--electors", "ab"], input="", catch_exceptions=False)
 
 
+@pytest.mark.parametrize(
+    ("words", "order"),
+    [
+        (["amend", "--set", "quorum=2"], "geo_diloco.node.amend"),
+        (["extend"], "geo_diloco.node.extend"),
+        (["finish", "--cooldown", "1k"], "geo_diloco.tools.admin.finish.finish"),
+        (["snapshots", "--keep"], "geo_diloco.tools.admin.snapshots.keep_snapshot"),
+    ],
+)
+def test_without_a_terminal_only_yes_accepts_a_warning(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, words: list[str], order: str
+) -> None:
+    answers = []
+
+    def ask(*_: object, confirm: Any, **__: object) -> None:
+        answers.append(confirm("it ejects a peer"))
+        raise SystemExit
+
+    monkeypatch.setattr(order, ask)
+    with pytest.raises(ConfigError, match=r"it ejects a peer.*nothing was changed.*with --yes"):
+        run(*words, str(tmp_path))
+    assert "warning: it ejects a peer" in run(*words, str(tmp_path), "--yes").stderr
+    assert answers == [True]
+
+
 def test_handover_names_the_folder_and_whom(node: FakeNode) -> None:
     assert run("handover", "a-run", "--to", "ab").stdout == "handed over\n"
     assert node.calls == [("hand over", Path("a-run"), "ab")]

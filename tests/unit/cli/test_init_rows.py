@@ -6,7 +6,6 @@ import shlex
 import tomllib
 from itertools import groupby, pairwise
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 from transformers import AutoTokenizer
@@ -132,19 +131,43 @@ def test_a_system_turn_can_be_added_to_a_guess():
 def test_a_context_beside_named_columns_is_offered_back():
     Path("rows.jsonl").write_bytes(jsonl([row | {"evidence": passage(n)} for n, row in enumerate(PAIRS)]))
     said = init("rows.jsonl", "--prompt-field", "question", "--answer-field", "answer")
-    assert "warning: " in said and "wrote run.toml" in said
+    assert "would not see" in said and not Path("run.toml").exists()
     retry(said)
     assert examples()[0] == (f"{passage(0)}\n\n{asked(0)}", told(0))
 
 
 @pytest.mark.parametrize(("typed", "is_chat"), [("\n", True), ("7\n2\n", False)])
 def test_a_terminal_gets_a_question(monkeypatch, typed, is_chat):
-    terminal = SimpleNamespace(isatty=lambda: True)
-    monkeypatch.setattr("geo_diloco.cli.init_advice.sys", SimpleNamespace(stdin=terminal, stderr=terminal))
+    monkeypatch.setattr("geo_diloco.cli.init_advice.has_terminal", lambda: True)
     Path("rows.jsonl").write_bytes(jsonl([{"text": passage(n), "code": told(n)} for n in range(COUNT)]))
     said = init("rows.jsonl", input=typed)
     assert "1. train on 'code' as the answer to 'text'\n  2. go on as it is" in said
     assert load_manifest(Path("run.toml")).data.rows[0].is_chat == is_chat
+
+
+DOUBTED = {
+    "labels": ([{"text": passage(n), "category": f"topic {n % 3}"} for n in range(COUNT)], ()),
+    "cut answers": ([row | {"answer": row["answer"] * 4} for row in PAIRS], ("--sequence-length", "64")),
+}
+
+
+@pytest.mark.parametrize("case", DOUBTED)
+def test_without_a_terminal_a_doubt_is_refused_and_every_printed_command_works(case):
+    rows, flags = DOUBTED[case]
+    Path("rows.jsonl").write_bytes(jsonl(rows))
+    said = init("rows.jsonl", *flags)
+    assert "no terminal to ask on" in said and not Path("run.toml").exists()
+    assert len(commands(said)) > 1 and commands(said)[-1][-1] == "--yes"
+    for command in commands(said):
+        assert "wrote run.toml" in run(*command)
+        Path("run.toml").unlink()
+
+
+def test_finetune_refuses_a_doubt_too():
+    Path("rows.jsonl").write_bytes(jsonl(DOUBTED["labels"][0]))
+    said = run("finetune", "tiny", "rows.jsonl", "--device", "cpu")
+    assert "no terminal to ask on" in said
+    assert said.endswith("To go on as it is:\n  geo-diloco finetune tiny rows.jsonl --device cpu --yes")
 
 
 def test_a_field_that_the_error_names_can_be_ignored():

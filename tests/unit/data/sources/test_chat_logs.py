@@ -110,6 +110,7 @@ def test_only_a_log_with_its_newest_message_first_is_doubted(tmp_path):
     assert not planned(write(tmp_path, {"a.csv": table(rows)}), log("who=b"))[1]
     (doubt,) = planned(write(tmp_path, {"a.csv": table(rows[::-1])}), log("who=b"))[1]
     assert "sort the rows from old to new" in doubt.problem
+    assert doubt.needs_answer
 
 
 def test_documents_with_authors_and_a_server_s_log_are_no_chats(tmp_path):

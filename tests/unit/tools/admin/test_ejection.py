@@ -4,7 +4,7 @@ import io
 
 import pytest
 
-from geo_diloco.cli.options import confirm_warning
+from geo_diloco.cli.options import confirmer
 from geo_diloco.manifest import RunManifest
 from geo_diloco.protocol.amendments import Changes
 from geo_diloco.runtime.wire.status import RunStatus
@@ -56,10 +56,9 @@ def test_all_peers_are_named_if_the_syncer_does_not_report_their_releases():
     assert warning(older_peers=None) == ""
 
 
-@pytest.mark.parametrize(("is_terminal", "goes_on"), [(True, False), (False, True)])
-def test_only_a_terminal_is_asked(monkeypatch, capsys, is_terminal, goes_on):
-    answer = io.StringIO("n\n")
-    monkeypatch.setattr(answer, "isatty", lambda: is_terminal)
-    monkeypatch.setattr("sys.stdin", answer)
-    assert confirm_warning("it ejects a peer", "Go on?") == goes_on
+@pytest.mark.parametrize(("is_terminal", "yes"), [(True, False), (True, True), (False, True)])
+def test_a_terminal_is_asked_unless_the_answer_is_given(monkeypatch, capsys, is_terminal, yes):
+    monkeypatch.setattr("sys.stdin", io.StringIO("n\n"))
+    monkeypatch.setattr("geo_diloco.cli.options.has_terminal", lambda: is_terminal)
+    assert confirmer("Go on?", lambda: None, yes=yes)("it ejects a peer") == yes
     assert capsys.readouterr().err.startswith("warning: it ejects a peer\n")
