@@ -97,7 +97,7 @@ def load_with_head(spec: ModelSpec, dtype: torch.dtype) -> tuple[nn.Module, list
 
 def _read_weights(kind: Any, spec: ModelSpec, config: Any, dtype: torch.dtype) -> tuple[nn.Module, dict[str, Any]]:
     """Return the model, and transformers' report on the tensors that it did not load."""
-    files = weight_files(spec)
+    is_wrapped = any(map(has_wrappers, weight_files(spec)))
     with no_progress_bar(quiet=True):
         model, report = kind.from_pretrained(
             os.path.expanduser(str(spec.pretrained)),
@@ -105,11 +105,13 @@ def _read_weights(kind: Any, spec: ModelSpec, config: Any, dtype: torch.dtype) -
             revision=spec.revision,
             trust_remote_code=False,
             dtype=dtype,
-            key_mapping=dict(WRAPPERS) if any(map(has_wrappers, files)) else None,
+            key_mapping=dict(WRAPPERS) if is_wrapped else None,
             ignore_mismatched_sizes=True,  # they are reported, and then count as missing
             output_loading_info=True,
             **LOAD_OPTIONS,
         )
+    if is_wrapped:  # `save_pretrained` would try to undo the mapping, and garble every name
+        model._weight_conversions = None
     return model, report
 
 

@@ -119,6 +119,14 @@ def test_the_refusal_counts_the_tensors_and_names_one_of_each_side(base):
         load_pretrained(ModelSpec(pretrained=str(base)))
 
 
+@pytest.mark.parametrize("change", ["compiled in DDP", "wrapped layers"])
+def test_a_wrapped_base_is_saved_with_plain_names(base, tmp_path, change):
+    names = load_file(base / "model.safetensors").keys()
+    rewrite(base / "model.safetensors", SOUND_BASES[change])
+    load_pretrained(ModelSpec(pretrained=str(base))).save_pretrained(tmp_path / "saved")
+    assert load_file(tmp_path / "saved/model.safetensors").keys() == names
+
+
 def test_a_draft_layer_that_the_config_announces_may_stay_unused(base):
     rewrite(base / "model.safetensors", BROKEN_BASES["further layer"])
     configure(base / "config.json", num_nextn_predict_layers=1)
