@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
+from geo_diloco.errors import ModelError
 from geo_diloco.manifest import ModelSpec, RunManifest
 from geo_diloco.models.loss import balancing_weight
 from geo_diloco.numerics.parameters import persistent_buffers, plain_modules
@@ -57,24 +58,38 @@ def count_choices(experts: nn.Module, args: tuple[Any, ...], kwargs: dict[str, A
     load.index_add_(0, places, torch.ones_like(places))
 
 
-def unbalanced_warning(manifest: RunManifest, skeleton: nn.Module) -> str | None:
-    """Say why nothing spreads the tokens over this model's experts, if that is so."""
+def check_balance(manifest: RunManifest, skeleton: nn.Module) -> str | None:
+    """Say why nothing spreads the tokens over this model's experts, if that is so.
+
+    Raises ModelError if the model would train from scratch like that, unless its own config has asked for it.
+    """
+    spec = manifest.model
     model: Any = getattr(skeleton, "get_base_model", lambda: skeleton)()
     layers = expert_layers(model)
-    if not layers or _has_balancing_loss(manifest.model, model) or trained_biases(manifest, model):
+    if not layers or _has_balancing_loss(spec, model) or trained_biases(manifest, model):
         return None
     bias = next((each.bias.rpartition(".")[2] for each in layers if each.bias), None)
-    if bias is None:
-        why = "this model has neither a balancing loss nor a router bias that can be trained"
-        return f"the experts are not balanced, because {why}; `status` warns if they fall idle in pretraining"
-    kept = "the experts are not balanced, because a fine-tune keeps the routers' biases as they are"
-    return kept if manifest.model.lora else f'{kept}; to train them, set sync.buffers = ["{bias}"]'
+    if bias is not None:
+        kept = "the experts are not balanced, because a fine-tune keeps the routers' biases as they are"
+        return kept if spec.lora else f'{kept}; to train them, set sync.buffers = ["{bias}"]'
+    why = "this model has neither a balancing loss nor a router bias that can be trained"
+    is_asked_for = spec.pretrained is None and (spec.config or {}).get("output_router_logits") is False
+    is_built_in = manifest.script is None and spec.factory is None
+    if spec.is_pretraining and is_built_in and not (spec.continues_pretraining or is_asked_for):
+        remedy = "choose a family that has one, such as qwen3_moe or deepseek_v3"
+        if _computes_balancing_loss(model):
+            remedy = "set router_aux_loss_coef to 0.001 in the model's config"
+        raise ModelError(f"most experts would fall idle in training from scratch, because {why}", remedy=remedy)
+    return f"the experts are not balanced, because {why}"
 
 
 def _has_balancing_loss(spec: ModelSpec, model: Any) -> bool:
     """A published config's switch is overruled in training, but not in a shared skeleton."""
     is_on = spec.pretrained is not None or getattr(model.config.get_text_config(), "output_router_logits", False)
-    is_asked_for = is_on and balancing_weight(model)
+    return bool(is_on and balancing_weight(model)) and _computes_balancing_loss(model)
+
+
+def _computes_balancing_loss(model: Any) -> bool:
     with suppress(OSError, TypeError):
-        return bool(is_asked_for) and "load_balancing_loss" in inspect.getsource(type(model).forward)
-    return bool(is_asked_for)
+        return "load_balancing_loss" in inspect.getsource(type(model).forward)
+    return True

@@ -57,6 +57,7 @@ from geo_diloco.models.builder import (
     shared_skeleton,
     vocabulary_of,
 )
+from geo_diloco.models.experts import check_balance
 from geo_diloco.models.families import other_modalities, other_task
 from geo_diloco.models.frozen import expand_on_use
 from geo_diloco.models.heads import choose_architecture, head_names
@@ -120,6 +121,7 @@ def prepare_model(
         spec, model = _prepare_lora(spec, manifest.data, assets, note, runs_model=runs_model)
     else:
         model = build_model(spec, with_weights=True)
+        check_balance(manifest, model)
         if spec.pretrained is not None:
             spec = _with_actual_tying(spec, model)
             _write_generation_config(spec, model, assets / GENERATION_CONFIG)

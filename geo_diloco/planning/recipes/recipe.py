@@ -46,7 +46,7 @@ from geo_diloco.manifest.codec_defaults import SPARSE_DOWN, SPARSE_UP, fallbacks
 from geo_diloco.manifest.codecs import typical_bits
 from geo_diloco.models.builder import base_layout, build_model, build_skeleton, run_layout, shared_skeleton
 from geo_diloco.models.corpus import list_files
-from geo_diloco.models.experts import unbalanced_warning
+from geo_diloco.models.experts import check_balance
 from geo_diloco.models.pretrained import context_length, resolve_manifest
 from geo_diloco.numerics.fragments import named_trainable
 from geo_diloco.planning.recipes.inspection import Inspection, SampledSource, Segments, epoch_tokens, inspect
@@ -313,7 +313,7 @@ def _corpus_recipe(
     manifest = resolve_manifest(RunManifest(model=model, data=data), note)
     parameters = sum(run_layout(manifest).num_elements)
     total = parameters + (sum(base_layout(manifest.model).num_elements) if model.lora else 0)
-    if model.factory is None and (warning := unbalanced_warning(manifest, shared_skeleton(manifest.model))):
+    if model.factory is None and (warning := check_balance(manifest, shared_skeleton(manifest.model))):
         note(warning)
     if data.source == "stdlib" and not data.mix:
         tokens = STDLIB_BYTES // (1 if manifest.data.tokenizer == "bytes" else BYTES_PER_TOKEN)

@@ -12,8 +12,9 @@ from geo_diloco.models import attention
 from geo_diloco.models.buffers import with_buffers
 from geo_diloco.models.builder import build_model, shared_skeleton
 from geo_diloco.models.corpus import prepare_masks
-from geo_diloco.models.experts import unbalanced_warning
+from geo_diloco.models.experts import check_balance
 from geo_diloco.models.kernels import fast_kernels
+from geo_diloco.models.pretrained import prepare_model
 from tests.support.experts import DEEPSEEK, plain_z_loss
 from tests.support.model_folders import LLAMA, tiny_model
 
@@ -118,11 +119,26 @@ QWEN = LLAMA | {"model_type": "qwen3_moe", "num_experts": 4, "num_experts_per_to
         (ModelSpec(config=QWEN | {"output_router_logits": False}, pretrained="a/b", from_scratch=True), None),
         (ModelSpec(config=DEEPSEEK), None),
         (ModelSpec(config=QWEN | {"output_router_logits": False}), "neither a balancing loss"),
-        (ModelSpec(config=DEEPSEEK | {"model_type": "deepseek_v2"}), "neither a balancing loss"),
+        (ModelSpec(config=DEEPSEEK | {"model_type": "deepseek_v2"}, pretrained="a/b"), "neither a balancing loss"),
         (ModelSpec(config=DEEPSEEK, pretrained="a/b"), 'sync.buffers = ["e_score_correction_bias"]'),
         (ModelSpec(config=DEEPSEEK, pretrained="a/b", lora=LoraSpec(rank=2)), "biases as they are"),
     ],
 )
 def test_a_mixture_that_is_not_balanced_is_named(spec, said):
-    warning = unbalanced_warning(RunManifest(model=spec), shared_skeleton(spec))
+    warning = check_balance(RunManifest(model=spec), shared_skeleton(spec))
     assert warning is None if said is None else said in warning
+
+
+@pytest.mark.parametrize(
+    ("config", "remedy"),
+    [
+        (DEEPSEEK | {"model_type": "deepseek_v2"}, "such as qwen3_moe"),
+        (QWEN | {"model_type": "hunyuan_v1_moe", "head_dim": 8}, "such as qwen3_moe"),
+        (QWEN | {"model_type": "afmoe", "num_dense_layers": 0}, "such as qwen3_moe"),
+        (QWEN | {"router_aux_loss_coef": 0.0}, "set router_aux_loss_coef"),
+    ],
+    ids=["deepseek_v2", "hunyuan", "afmoe", "no weight"],
+)
+def test_a_mixture_that_nothing_balances_is_not_trained_from_scratch(config, remedy, tmp_path):
+    with pytest.raises(ModelError, match=f"fall idle.*{remedy}"):
+        prepare_model(RunManifest(model=ModelSpec(config=config)), tmp_path, print)
