@@ -152,7 +152,7 @@ def test_only_the_head_of_a_classifier_may_be_new(base, change):
 
 
 def save_adapter(base, loader=transformers.AutoModelForCausalLM, **options):
-    config = peft.LoraConfig(target_modules=["q_proj", "v_proj"], init_lora_weights=False, **options)
+    config = peft.LoraConfig(**{"target_modules": ["q_proj", "v_proj"], "init_lora_weights": False} | options)
     model = peft.get_peft_model(loader.from_pretrained(base, dtype=torch.float32), config)
     model.save_pretrained(base.parent / "adapter")
     return model, base.parent / "adapter"
@@ -189,6 +189,25 @@ def test_an_adapter_of_a_deeper_base_is_refused(base, reader):
     rewrite(folder / ADAPTER, plus("base_model.model.model.layers.2.self_attn.q_proj.lora_A.weight"))
     with pytest.raises(ModelError, match=r"layers\.2\."):
         reader(folder)
+
+
+@pytest.mark.parametrize(
+    ("family", "options"),
+    [
+        ("qwen3_moe", {"target_modules": "all-linear"}),
+        ("lfm2", {"trainable_token_indices": [5, 6]}),
+        ("qwen3_moe", {"modules_to_save": ["lm_head"], "use_dora": True}),
+        ("qwen3_moe", {"target_modules": ["embed_tokens"]}),
+    ],
+)
+@pytest.mark.filterwarnings("ignore::UserWarning:peft")  # it comments on what it saves
+def test_other_kinds_of_adapters_answer(tmp_path, family, options):
+    published = published_model(family).float()
+    published.resize_token_embeddings(len(chat_tokenizer(None)), mean_resizing=False)
+    base = save_published(published, tmp_path / "base")
+    chat_tokenizer(None).save_pretrained(base)
+    model, folder = save_adapter(base, **options)
+    torch.testing.assert_close(logits(ask(folder)), logits(model), atol=1e-4, rtol=1e-4)
 
 
 def test_an_adapter_of_the_multimodal_class_changes_the_answers(tmp_path):
