@@ -25,8 +25,8 @@ VOCABULARY_MIN = 1025
 """The smallest vocabulary for which the loss is sliced. Below it, logits are no larger than a layer's activations."""
 CPU_LOGITS_MAX = 1 << 22
 DEVICE_LOGITS_MAX = 1 << 26
-FUSED_LOGITS_MAX = 1 << 28
-"""A fused slice makes no float32 copies, so it can be larger, which the products need to fill a GPU."""
+FUSED_SLICE_BYTES = 1 << 29
+"""No more than a plain slice takes. Without float32 copies, that holds more logits, which helps to fill a GPU."""
 POSITIONS_MIN = 128
 """The fewest positions per slice. With fewer, the output layer would be limited by memory bandwidth."""
 
@@ -59,17 +59,23 @@ class _LossOptions(NamedTuple):
     """Whether the gradients of all logits are kept, so that one product gives that of the output layer."""
     z_loss: float = 0.0
     fused: SliceLoss | None = None
+    is_padded: bool = False
+    """Whether some targets may be `IGNORED`."""
 
 
-type SliceLoss = Callable[[Tensor, Tensor, _OutputRule, float, bool, Tensor | None], tuple[Tensor, Tensor]]
+type SliceLoss = Callable[[Tensor, Tensor, _OutputRule, float, bool, bool, Tensor | None], tuple[Tensor, Tensor]]
 _rules: WeakKeyDictionary[nn.Module, dict[object, _OutputRule | None]] = WeakKeyDictionary()
 
 
-def slice_length(vocabulary: int, *, on_cpu: bool, is_fused: bool = False) -> int:
+def slice_length(vocabulary: int, *, on_cpu: bool) -> int:
     """Return the number of positions whose logits exist at once."""
-    if is_fused and not on_cpu:
-        return POSITIONS_MIN * max(1, FUSED_LOGITS_MAX // vocabulary // POSITIONS_MIN)
     return max(POSITIONS_MIN, (CPU_LOGITS_MAX if on_cpu else DEVICE_LOGITS_MAX) // vocabulary)
+
+
+def _fused_slice_length(vocabulary: int, dtype: torch.dtype, *, keeps_gradients: bool) -> int:
+    """A slice holds its logits, and their gradients unless those go straight to the tensor that keeps them."""
+    position_bytes = vocabulary * dtype.itemsize * (1 if keeps_gradients else 2)
+    return POSITIONS_MIN * max(1, FUSED_SLICE_BYTES // position_bytes // POSITIONS_MIN)
 
 
 def next_token_loss(
@@ -108,7 +114,7 @@ def next_token_loss(
         tensors = (states, layer.weight, layer.bias, rows)
         trains = torch.is_grad_enabled()
         keeps_gradients = trains and layer.weight.requires_grad and _may_keep_gradients(model, states)
-        settings = _LossOptions(rule, ids, trains, hits, keeps_gradients, z_loss, fused)
+        settings = _LossOptions(rule, ids, trains, hits, keeps_gradients, z_loss, fused, isinstance(batch, StagedBatch))
         loss = _SlicedCrossEntropy.apply(*tensors, targets, settings)
         return {"loss": rule.with_balancing(loss, output)}
 
@@ -224,7 +230,7 @@ class _SlicedCrossEntropy(torch.autograd.Function):
         targets: Tensor,
         options: _LossOptions,
     ) -> Tensor:
-        rule, own_ids, trains, hits, keeps_gradients, z_loss, fused = options
+        rule, own_ids, trains, hits, keeps_gradients, z_loss, fused, is_padded = options
         dtype = compute_dtype(states)
         count = _count_labels(targets)
         of_states, of_weight, of_bias, of_own_rows = ctx.gradients = [
@@ -235,7 +241,9 @@ class _SlicedCrossEntropy(torch.autograd.Function):
         ctx.kept = None if of_logits is None else (of_logits, states.detach())
         ctx.factor = rule.scale / count  # applied in float32 later, so that float16 does not underflow
         total = states.new_zeros((), dtype=torch.float32)
-        length = slice_length(len(weight), on_cpu=states.is_cpu, is_fused=fused is not None)
+        length = slice_length(len(weight), on_cpu=states.is_cpu)
+        if fused is not None and not states.is_cpu:
+            length = _fused_slice_length(len(weight), dtype, keeps_gradients=keeps_gradients)
         with torch.autocast(states.device.type, enabled=False):
             is_compact = weight.dtype in HALF and dtype == torch.float32  # it is then expanded in slices
             weight = weight if is_compact else weight.to(dtype)
@@ -252,7 +260,7 @@ class _SlicedCrossEntropy(torch.autograd.Function):
                 if hits is not None:
                     hits.append(logits.argmax(dim=1) == labels[:, 0])
                 out = None if of_logits is None else of_logits[start : start + length]
-                loss, gradient = (fused or slice_loss)(logits, labels, rule, z_loss, trains, out)
+                loss, gradient = (fused or slice_loss)(logits, labels, rule, z_loss, trains, is_padded, out)
                 total += loss
                 if of_states is not None:
                     of_states[start : start + length] = project_back(gradient, weight)
@@ -282,7 +290,7 @@ class _SlicedCrossEntropy(torch.autograd.Function):
 
 
 def slice_loss(
-    logits: Tensor, labels: Tensor, rule: _OutputRule, z_loss: float, trains: bool, out: Tensor | None
+    logits: Tensor, labels: Tensor, rule: _OutputRule, z_loss: float, trains: bool, is_padded: bool, out: Tensor | None
 ) -> tuple[Tensor, Tensor]:
     """Return the summed loss and, in training, its gradient divided by `rule.scale`. May overwrite `logits`.
 
@@ -308,7 +316,7 @@ def slice_loss(
         result.sub_((torch.arange(result.shape[1], device=result.device) == labels).float())
     else:
         result.scatter_add_(1, labels, result.new_full(labels.shape, -1))
-    if is_fused or not result.is_cpu or not counts.all():
+    if is_padded:
         result.mul_(counts)
     if rule.cap is not None:
         result.addcmul_(result, final.square_(), value=-(rule.cap**-2))

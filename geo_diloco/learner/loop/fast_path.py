@@ -150,20 +150,25 @@ class FastPath:
             is_short = seconds_left(plain.seconds / math.prod(rows.shape)) < JOB_SECONDS_MIN
             if not is_forced and passes.holds_anywhere(is_short):
                 self._learner._note("compile", "training without compiling, which this short job would not repay")
-            else:
-                self._choose(passes, rows, plain, is_forced=is_forced)
-                is_plain = self._compiled is None
-                if passes.holds_anywhere(is_plain) and not is_plain:  # only the first rank has a log
-                    self._learner.warn("compile", "another rank trains without compiling, so the others wait for it")
+                return True
+            self._learner._note("compile", "compiling the model; later starts reuse the result")
+            began = time.perf_counter()
+            trial = self._compiled_trial(passes, rows)
+            if passes.holds_anywhere(isinstance(trial, Trial) and not trial.had_weights_of(plain)):
+                self.close()
+                return False
+            self._choose(passes, rows, plain, trial, began, is_forced=is_forced)
         except StepInterrupted:
             self.close()
+            return True
+        is_plain = self._compiled is None
+        if passes.holds_anywhere(is_plain) and not is_plain:  # only the first rank has a log
+            self._learner.warn("compile", "another rank trains without compiling, so the others wait for it")
         return True
 
-    def _choose(self, passes: Passes, rows: Batch, plain: Trial, *, is_forced: bool) -> None:
-        self._learner._note("compile", "compiling the model; later starts reuse the result")
-        began = time.perf_counter()
-        empty_caches([self._device])
-        trial = self._compiled_trial(passes, rows)
+    def _choose(
+        self, passes: Passes, rows: Batch, plain: Trial, trial: Trial | Exception, began: float, *, is_forced: bool
+    ) -> None:
         if isinstance(trial, Exception):
             if is_forced and is_compiler_failure(trial):
                 problem = f"--compile failed ({one_line(trial)}); {COMPILER_NEEDS}"
@@ -192,6 +197,7 @@ class FastPath:
             passes.micro_batch = planned
 
     def _compiled_trial(self, passes: Passes, rows: Batch) -> Trial | Exception:
+        empty_caches([self._device])
         model = self._learner.model
         self._takes_stand_ins = self._is_transformer and takes_stand_in_masks(model)
         try:

@@ -27,12 +27,15 @@ NOISE_FACTOR = 3
 class PassResult(NamedTuple):
     loss: float
     gradients: list[Tensor]
+    weights_sum: float = 0.0
+    """That of a few of each parameter's values, which shows whether they have changed."""
 
     @classmethod
     def of(cls, loss: Tensor, parameters: Sequence[Tensor]) -> PassResult:
         samples = list(map(_sample, parameters))
         joined = torch.cat(samples).cpu().double()
-        return cls(float(loss), list(joined.split_with_sizes(list(map(len, samples)))))
+        weights = torch.cat([local_part(each).flatten()[:SAMPLES] for each in parameters]).cpu().double()
+        return cls(float(loss), list(joined.split_with_sizes(list(map(len, samples)))), float(weights.sum()))
 
 
 class Trial(NamedTuple):
@@ -46,6 +49,10 @@ class Trial(NamedTuple):
     def is_finite(self) -> bool:
         last = self.results[-1]
         return math.isfinite(last.loss) and bool(torch.cat(last.gradients).isfinite().all())
+
+    def had_weights_of(self, other: Trial) -> bool:
+        """A learner that pauses adopts new weights meanwhile."""
+        return self.results[-1].weights_sum == other.results[-1].weights_sum
 
 
 def run_trial(compute_loss: Callable[[], Tensor], take_result: Callable[[Tensor], PassResult]) -> Trial:

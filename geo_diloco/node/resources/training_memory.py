@@ -234,7 +234,8 @@ class ModelMemory:
     def _matrix_workspace(self, work: Workload) -> int:
         """Return the temporary bytes for the largest matrix: its new gradient, or its expanded copy if it is frozen."""
         largest = max(map(_size, self._matrices), default=0)
-        if self._counts_as_compiled(work) and not work.is_sharded:  # a layer's gradients then appear all at once
+        may_compile = work.ranks > 1 and not work.on_cpu and self._spec.lora is None  # ranks can't retry a pass
+        if (self._counts_as_compiled(work) or may_compile) and not work.is_sharded:  # a layer's gradients come at once
             largest = max(largest, self._largest_block(_size))
         if self._spec.lora is None:
             return (6 if work.is_half else 4) * largest

@@ -34,13 +34,15 @@ def tokens(rows=4, length=24, seed=0):
 
 
 def chats(*lengths, together=True, length=24):
-    """The first third of each example is its prompt."""
+    """A third of each example is its prompt. Nothing predicts the first token of a row, even if it is marked."""
     draw = np.random.default_rng(sum(lengths))
     examples = [draw.integers(3, 290, each).astype(np.uint32) for each in lengths]
     for each in examples:
         each[0] |= START
         each[max(1, len(each) // 3) :] |= TRAINED
-    return packed(examples, together, length=length)
+    batch = packed(examples, together, length=length)
+    batch.rows[:, 0] |= TRAINED
+    return batch
 
 
 class Peer(OnePeer):
@@ -155,6 +157,7 @@ def test_new_lengths_rows_and_numbers_of_examples_compile_nothing(traced):
 
     kinds = [[12] * 6, [24] * 3, [10] * 4, [19, 17], [3] * 40, [8] * 12, [15, 14, 13, 16, 17]]
     peer = Peer([counted(*each) for each in kinds]).train()
+    assert peer.verdict.startswith("compiled in")
     assert counts[1] == len(traced) == 3, "a layer, the last norm and the loss"
     assert_like_plain(peer)
 
@@ -169,6 +172,7 @@ def test_compiled_layers_get_offsets_for_the_fused_kernel_instead_of_a_mask(monk
     monkeypatch.setattr(attention, "_flash", fused_kernel)
     monkeypatch.setattr(attention, "_fused_choice", lambda *_: (True, False))
     peer = Peer([chats(14, 3, 6, 7, 9)], lambda: published_model("gemma4").float()).train()
+    assert peer.verdict.startswith("compiled in")
     assert sum("erfinv" in graph.code for graph in traced) == 2, "with and without the window"
     assert_like_plain(peer)
 
@@ -230,6 +234,18 @@ def test_a_short_job_and_a_cpu_compile_nothing(monkeypatch, traced):
     monkeypatch.setattr(loop, "COMPILING_DEVICES", fast_path.COMPILING_DEVICES)
     assert not Peer([tokens()]).train().port.notes
     assert not traced
+
+
+def test_weights_that_arrive_during_the_check_are_no_difference(monkeypatch):
+    def adopt_in_a_pause(graph, inputs):
+        for each in peer.model.parameters():
+            each.data.mul_(1.5)
+        return graph.forward
+
+    monkeypatch.setattr(compiling, "generate_kernels", adopt_in_a_pause)
+    peer = Peer([tokens()] * 2)
+    assert peer.train().verdict.startswith("compiled in")
+    assert not any("without compiling" in each for each in peer.port.notes)
 
 
 def test_dropout_is_no_difference():
