@@ -23,6 +23,7 @@ from geo_diloco.models.gguf.converter import (
     QUANTIZER,
     QUANTIZER_TYPES,
     GgufConverter,
+    why_unfaithful,
 )
 from geo_diloco.system import command_line
 
@@ -65,9 +66,12 @@ def converter_for(weight_type: str | None) -> GgufConverter | None:
 
 def add_gguf(converter: GgufConverter, folder: Path, retry: str) -> None:
     """Convert a finished export, and print the command that runs it. `retry` says how to try again."""
-    from geo_diloco.models.gguf.launch import prepare_launch, routes_differently, why_ollama_lacks_tools
+    from geo_diloco.models.gguf.launch import prepare_launch, why_ollama_lacks_tools
 
-    remedy = f"the model in {folder} is complete without {GGUF_FILE}; to try again, {retry}"
+    outcome = f"the model in {folder} is complete without {GGUF_FILE}"
+    if why := why_unfaithful(folder):
+        raise ModelError(f"--gguf: {why}", remedy=f"{outcome}; load it with transformers or `geo-diloco chat`")
+    remedy = f"{outcome}; to try again, {retry}"
     try:
         with keep_talking("converting to GGUF"):
             converter.convert(folder)
@@ -80,12 +84,6 @@ def add_gguf(converter: GgufConverter, folder: Path, retry: str) -> None:
     if why := why_ollama_lacks_tools(folder):
         remedy = "for Ollama, train it again with `finetune --chat-template chatml`"
         say(printable(f"warning: the Modelfile can't pass tools to this model, because {why}; {remedy}"), err=True)
-    if routes_differently(folder):
-        say(
-            f"warning: {GGUF_FILE} can give other answers than the trained model, because llama.cpp ignores "
-            "norm_topk_prob = false in its config; for the trained model's answers, load the folder with transformers",
-            err=True,
-        )
     file = folder / GGUF_FILE
     size = size_text(file.stat().st_size)
     ollama = command_line(["ollama", "create", "my-model", "--file", str(folder / "Modelfile")])

@@ -49,11 +49,10 @@ def serving(run: AttendedRun, resume: str = "") -> Iterator[None]:
 
 def _say_handed_over(member: str, resume: str, *, is_detached: bool) -> None:
     from geo_diloco.common.observability import printable
-    from geo_diloco.groups.membership import KEPT_DAYS
 
     again = f"run `{resume}`" if resume else f"repeat this command{' without --detach' * is_detached}"
     say(
-        f"{printable(member)} goes on with the run, and keeps the model for {KEPT_DAYS} days. To follow the run or "
+        f"{printable(member)} goes on with the run, and keeps the model for you. To follow the run or "
         f"collect the model, {again}.",
         err=not is_detached,
     )

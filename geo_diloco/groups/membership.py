@@ -26,9 +26,7 @@ from geo_diloco.runtime.wire.urls import at_relays, relay_endpoints
 BASES_BYTES = 50_000_000_000
 """Without `--max-disk`, bases and a run's files take at most this much, and half of the space that is free for them."""
 ABANDONED_S = 86400.0
-"""How long the files of a run are kept after its owner has stopped it."""
-KEPT_DAYS = 14
-"""How long a standby's state, and with it a finished run's model, waits for the owner."""
+"""How long the files of a run are kept once its owner no longer awaits it."""
 _END_FILE = "complete"
 _SETTLED_FILE = "settled"
 """Marks a standby's state that the owner no longer awaits."""
@@ -194,15 +192,17 @@ class MemberFolder:
                 _remove_run(folder)
 
     def remove_old_runs(self, *, keep: str = "") -> None:
-        """Delete the runs that were abandoned, and the models that the owner has collected."""
+        """Delete the runs that were abandoned, and the models that the owner has collected. An awaited run stays."""
         kept = self.kept_runs()
         for folder in set(self._run_folders()) - {self.run_folder(keep)}:
-            is_awaited = self.is_awaited(_run_of(folder))
-            is_collected = kept.get(_run_of(folder)) and not is_awaited
+            run = _run_of(folder)
+            if self.is_awaited(run):
+                continue
+            is_collected = kept.get(run)
             with suppress(OSError):
                 paths = (folder, *folder.iterdir(), *folder.glob(f"{STANDBY_FOLDER}/*"))
                 age_s = time.time() - max(each.stat().st_mtime for each in paths)
-                if is_collected or age_s > (86400 * KEPT_DAYS if is_awaited else ABANDONED_S):
+                if is_collected or age_s > ABANDONED_S:
                     _remove_run(folder)
 
     def _run_folders(self) -> list[Path]:
@@ -227,10 +227,6 @@ class MemberFolder:
         bases = self.root / BASES_FOLDER
         kept_bytes = used_bytes(bases, *map(self.standby_folder, self.kept_runs())) - used_bytes(bases)
         return max(0, self.default_limit() - kept_bytes)
-
-    def allowance(self, run: str) -> int:
-        """Return what the other kept runs leave of `default_limit`."""
-        return max(0, self.default_limit() - self.kept_bytes(without=run))
 
     def limit_disk(self, max_disk: int, bases: Mapping[str, int]) -> None:
         """Delete other bases until they fit beside the current run, which has these."""

@@ -19,7 +19,7 @@ from geo_diloco.errors import (
     ResourceError,
     RunDirError,
 )
-from geo_diloco.groups.membership import KEPT_DAYS, MemberFolder
+from geo_diloco.groups.membership import MemberFolder
 from geo_diloco.node.addresses.settings import portless_dht
 from geo_diloco.node.api.sidecar import STANDBY_PERCENT, standby_settings
 from geo_diloco.node.processes.attempts import Attempts
@@ -159,13 +159,7 @@ class MemberStandby:
         settings |= portless_dht(config, has_relay=bool(announced.relay))
         must_download = not self._membership.is_kept(announced.run)
         limit = self._membership.standby_download_limit() if has_default_limit and must_download else None
-        order = JoinOrder(
-            invite=announced.standby_invite,
-            run_dir=folder,
-            settings=settings,
-            download_limit=limit,
-            allowance=self._membership.allowance(announced.run) if has_default_limit else None,
-        )
+        order = JoinOrder(invite=announced.standby_invite, run_dir=folder, settings=settings, download_limit=limit)
         process.join(announced.run, order)
 
     def use_relays(self, relays: str) -> None:
@@ -186,7 +180,7 @@ class MemberStandby:
             self._take_failure(process, failure, is_awaited=self._membership.is_awaited(run))
         elif outcome.is_finished and self._membership.is_awaited(process.run):
             self.waiting_result = process.run
-            self._say(f"the model waits here for its owner, for up to {KEPT_DAYS} days")
+            self._say("the model waits here until its owner collects it")
 
     def _take_failure(self, process: PeerProcess, failure: GeoDilocoError, *, is_awaited: bool) -> None:
         has_limit = bool(self._config.max_memory or self._config.max_disk)

@@ -111,7 +111,7 @@ def prepare_masks(manifest: RunManifest, assets: Path, model: nn.Module | None =
     if model is not None:
         is_able = isolates(model)
     else:
-        is_able = manifest.model.factory is not None or not is_recurrent(shared_skeleton(manifest.model))
+        is_able = manifest.model.factory is not None or may_isolate(shared_skeleton(manifest.model))
     if not is_able:
         raise ModelError("this model lets packed documents attend to each other", remedy="remove data.mask_documents")
     return replace(manifest, data=replace(data, end_token=end))

@@ -182,7 +182,6 @@ def _stand_by(config: PeerConfig, orders: BinaryIO, report: Report, *, is_sideca
     with lasting_imports():
         from geo_diloco.node.api.launch import in_foreground
         from geo_diloco.node.api.standby import Standby
-        from geo_diloco.node.folder.allowance import record_allowance
         from geo_diloco.node.folder.rundir import RunDir
         from geo_diloco.node.startup.consent import record_member
 
@@ -204,9 +203,7 @@ def _stand_by(config: PeerConfig, orders: BinaryIO, report: Report, *, is_sideca
             return
         has_data = config.data_dir is not None or manifest.data.own is not None  # a standby reads no site's own files
         _check_run(order.get("download_limit"), manifest, corpus_bytes, has_data_dir=has_data)
-        folder = RunDir(Path(order["run_dir"]))
-        record_member(folder)
-        record_allowance(folder, order.get("allowance"))
+        record_member(RunDir(Path(order["run_dir"])))
 
     with in_foreground("standby", config, partial(Standby, invite, config, accept=accept)) as server:
         standby = server.peer

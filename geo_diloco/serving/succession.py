@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from geo_diloco.errors import GeoDilocoError, TransferError
 from geo_diloco.groups.folder import SHORT_ID, MemberRecord, MemberSighting
-from geo_diloco.groups.membership import KEPT_DAYS
 from geo_diloco.groups.stakes import MUCH_WORK_S, missed_seconds
 from geo_diloco.monitoring.outlook import duration_text
 from geo_diloco.node.api.thread import NodeThread
@@ -244,7 +243,7 @@ class Succession:
         again = command_line(["geo-diloco", "start", str(self._founder.run_dir)])
         for name, shortfall in lacking:
             problem, remedy = _UNCOLLECTED[shortfall]
-            self._say(f"warning: {name} {problem}. It keeps them for {KEPT_DAYS} days; {remedy}, run `{again}`")
+            self._say(f"warning: {name} {problem}. It keeps them for you; {remedy}, run `{again}`")
         return not lacking
 
     def _copy_snapshots(self, member: MemberRecord, seen: MemberSighting) -> Shortfall | None:

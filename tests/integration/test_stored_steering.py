@@ -29,6 +29,8 @@ def test_the_tapes_replay(tmp_path, role):
 def test_the_kept_snapshots_are_listed_and_intact(tmp_path):
     root = copy_run(EXTENDED, tmp_path)
     stored = json.loads((root / "snapshots.json").read_text())
+    assert (stored[0]["snapshot"], stored[0]["best"]) == (0, True)
+    stored[0]["best"] = False  # that release called the untrained model the best after its rollback
     listed = list_snapshots(root / "founder")
     assert all(new.items() >= old.items() for new, old in zip(listed, stored, strict=True))
     for role in ("founder", "standby"):

@@ -84,6 +84,8 @@ def _config(choice, tokenizer):
     tokens = {"vocab_size": len(tokenizer), "eos_token_id": tokenizer.eos_token_id}
     tokens |= {"bos_token_id": None, "pad_token_id": None}
     text = (_SHAPE if choice.family == "gpt2" else _SHAPE | _LLAMA_SHAPE) | tokens | copy.deepcopy(choice.config)
+    if choice.family == "qwen3_moe":
+        text["norm_topk_prob"] = True  # as in the published models; `--gguf` refuses the others
     if not choice.has_vision:
         return transformers.AutoConfig.for_model(choice.family, **text)
     whole = copy.deepcopy(FAMILIES[choice.family])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import shutil
 import subprocess
 import sys
@@ -25,6 +26,22 @@ _PROBLEMS = {
     program.UNKNOWN_ARCHITECTURE: "llama.cpp's converter does not know this model's architecture",
     program.UNKNOWN_TOKENIZER: "llama.cpp's converter can't read this model's tokenizer",
 }
+_NORMALISES_EXPERTS = {"qwen3_moe": True, "qwen3_next": True, "lfm2_moe": True, "qwen2_moe": False, "olmoe": False}
+"""The families for which llama.cpp has a fixed value in place of the config's `norm_topk_prob`."""
+
+
+def why_unfaithful(folder: Path) -> str:
+    """Say why llama.cpp would compute another model than the one whose config is in the folder, if it would."""
+    stored = json.loads((folder / "config.json").read_bytes())
+    family = stored.get("model_type")
+    if family not in _NORMALISES_EXPERTS:
+        return ""
+    from transformers import CONFIG_MAPPING
+
+    normalises = bool(stored.get("norm_topk_prob", CONFIG_MAPPING[family]().norm_topk_prob))
+    if normalises == _NORMALISES_EXPERTS[family]:
+        return ""
+    return f"llama.cpp ignores norm_topk_prob = {json.dumps(normalises)} in a {family} model, and gives other answers"
 
 
 class GgufConverter:
@@ -38,6 +55,8 @@ class GgufConverter:
 
     def check(self, scratch: Path) -> None:
         """Convert the config and the tokenizer in a scratch folder, which needs no weights. Raises ModelError."""
+        if why := why_unfaithful(scratch):
+            raise ModelError(why)
         _run([*self._command, scratch, "--vocab-only", "--outfile", scratch / GGUF_FILE])
 
     def convert(self, folder: Path) -> None:

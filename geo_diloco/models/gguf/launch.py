@@ -35,12 +35,6 @@ def why_ollama_lacks_tools(folder: Path) -> str:
     return why_no_tools(folder, _prompting_of(folder))
 
 
-def routes_differently(folder: Path) -> bool:
-    """llama.cpp normalises the weights of Qwen3's chosen experts, whatever the config says."""
-    config = json.loads((folder / "config.json").read_bytes())
-    return config.get("model_type") == "qwen3_moe" and not config.get("norm_topk_prob")
-
-
 def _prompting_of(folder: Path) -> Prompting:
     return Prompting.of_facts(json.loads((folder / "geo_diloco.json").read_bytes()))
 

@@ -18,7 +18,7 @@ from geo_diloco.node.folder.samples import read_samples, write_samples
 from geo_diloco.node.handlers.evaluation_model import EvaluationModel, ForwardInterrupted
 from geo_diloco.node.handlers.learner_samples import SentSamples, median_answers, median_details, median_score
 from geo_diloco.protocol.messages import EvaluationRequest, LearnerLoss
-from geo_diloco.runtime.storage.archive import SnapshotArchive, best_snapshot
+from geo_diloco.runtime.storage.archive import SnapshotArchive, lowest_loss
 from geo_diloco.runtime.wire.samples import ExactScore, Sample, SampledAnswers, SamplesInfo
 from geo_diloco.runtime.wire.status import AnswersInfo
 
@@ -210,7 +210,7 @@ class AnswerKeeper:
         """Add what is known only at the end of the run."""
         if has_report(self._ctx.manifest):
             self.describe_rows(model)
-            best = best_snapshot(SnapshotArchive(self._ctx.run_dir.snapshots).records())
+            best = lowest_loss(SnapshotArchive(self._ctx.run_dir.snapshots).records())
             self._change({"best_snapshot": best and (best.commit, best.loss)})
 
     def _change(self, fields: dict[str, Any]) -> None:

@@ -15,14 +15,14 @@ import torch
 from torch import Tensor
 
 from geo_diloco.config import PeerConfig
-from geo_diloco.errors import BlobError
+from geo_diloco.errors import BlobError, DiskShortageError
 from geo_diloco.manifest import RunManifest
 from geo_diloco.node.context import NodeContext
-from geo_diloco.node.folder.allowance import allowance_left
 from geo_diloco.node.resources.estimates import estimate
 from geo_diloco.numerics.fragments import Layout
-from geo_diloco.runtime.storage.archive import KEPT_MAX, ArchivedSnapshot, SnapshotArchive, best_snapshot
+from geo_diloco.runtime.storage.archive import KEPT_MAX, ArchivedSnapshot, SnapshotArchive, lowest_loss, marks_ahead
 from geo_diloco.runtime.storage.chain import winning_chain
+from geo_diloco.runtime.storage.disk import disk_space
 from geo_diloco.runtime.storage.rollbacks import Rollback
 
 WRITE_BYTES_PER_S = 1_000_000
@@ -43,6 +43,29 @@ def archive_slots(manifest: RunManifest, layout: Layout, config: PeerConfig) -> 
         spare = config.max_disk * 7 // 8 - estimate(manifest, layout, "syncer", config).disk_bytes
         slots = min(slots, max(0, spare // size - 1))
     return slots
+
+
+def kept_bytes_max(space: int, size: int) -> int:
+    """Return what kept snapshots of this size may take of a server's space: half of what the run leaves."""
+    return max(0, min((space - RESERVE_COPIES * size) // 2, KEPT_MAX * size))
+
+
+def check_kept_room(manifest: RunManifest, layout: Layout, config: PeerConfig, folder: Path) -> None:
+    """Raise DiskShortageError if the founder of a new run can't keep the snapshots that its manifest asks for."""
+    spec = manifest.evaluation
+    wanted = marks_ahead(0, manifest.stop.tokens, spec.keep_every, spec.keep_at)
+    if not (wanted and config.resource_check):
+        return
+    size = 4 * sum(layout.num_elements)
+    space = min(disk_space(folder), config.max_disk or math.inf)
+    space -= estimate(manifest, layout, "syncer", config).disk_bytes
+    room = kept_bytes_max(int(space), size) // size
+    if room < wanted:
+        raise DiskShortageError(
+            f"the manifest asks to keep {wanted:,} snapshots, and this machine has room for {room:,}",
+            remedy="ask for fewer with evaluation.keep_every and evaluation.keep_at"
+            + ", or free some disk space and raise any --max-disk" * (wanted <= KEPT_MAX),
+        )
 
 
 class HeldWeights:
@@ -118,7 +141,7 @@ class Archiver:
             return False
         if not is_final and 0 <= self._clock() - self._tried_at < self._size / WRITE_BYTES_PER_S:
             return False
-        best = best_snapshot(self._kept)
+        best = lowest_loss(self._kept)
         to_beat = best.loss if best is not None and best.sequences == sequences else None
         is_best = loss is not None and (to_beat is None or loss < to_beat or (is_final and loss == to_beat))
         return is_best or (self._is_period_over() and not is_final and (self._slots > 1 or best is None))
@@ -144,21 +167,21 @@ class Archiver:
         with self._writing:
             self._offer(commit, loss, fragments, is_final=is_final, sequences=sequences)
 
-    def keep_limit(self) -> int:
-        """Return the bytes that kept snapshots may take: half of the space that the rest of the run leaves."""
+    def keep_limit(self, marked_bytes: int | None = None) -> int:
+        """Return the bytes that kept snapshots may take. It blocks, unless it is told what they take now."""
+        if marked_bytes is None:
+            marked_bytes = self._marked_bytes()
         try:
-            room = self._marked_bytes() + self._free_bytes() - RESERVE_COPIES * self._size
+            return kept_bytes_max(marked_bytes + self._ctx.store.free_bytes(), self._size)
         except BlobError:  # the disk can't be used
             return 0
-        return max(0, min(room // 2, KEPT_MAX * self._size))
 
-    def _free_bytes(self) -> int:
-        free = self._ctx.store.free_bytes()
-        allowed = allowance_left(self._ctx.run_dir)
-        return free if allowed is None else min(free, allowed)
+    def room(self, marked_bytes: int) -> int:
+        """Return how many more snapshots can be kept beside these bytes."""
+        return max(0, self.keep_limit(marked_bytes) - marked_bytes) // self._size
 
     def can_keep(self) -> bool:
-        return self._marked_bytes() + self._size <= self.keep_limit()
+        return self.room(self._marked_bytes()) > 0
 
     def _marked_bytes(self) -> int:
         return sum(each.size for each in self._archive.records() if each.marks)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import os
 import threading
 import time
 from bisect import bisect_left
@@ -112,7 +113,8 @@ class KeepHandler:
         """The marks whose snapshots this server has, or that its user has deleted."""
         self._passed: set[int] = set()
         """The marks that it has last saved, refused or missed."""
-        self._info: KeptInfo | None = None
+        self._published: tuple[list[ArchivedSnapshot], BlobRef] | None = None
+        """The kept snapshots, and the blob that lists them."""
         self._refused = 0
         self._listings = _Listings()
         ctx.assets.blobs.origins.append(self._listings)
@@ -121,7 +123,21 @@ class KeepHandler:
         self._copying = asyncio.Lock()
 
     def status(self) -> KeptInfo | None:
-        return self._info
+        """Describe the kept snapshots and the room for more, which the user may just have made."""
+        if self._published is None:
+            return None
+        listed, listing = self._published
+        kept = [each for each in listed if os.path.exists(self._archive.path(each, 0))]
+        size = sum(each.size for each in kept)
+        return KeptInfo(
+            count=len(kept),
+            size=size,
+            limit=self._archiver.keep_limit(size),
+            room=self._archiver.room(size),
+            refused=self._refused,
+            list_digest=listing.digest,
+            list_size=listing.size,
+        )
 
     async def settle(self) -> None:
         """Complete the kept snapshots of a finished run, whose other servers may be about to leave."""
@@ -255,21 +271,14 @@ class KeepHandler:
             self._ctx.assets.blobs.files = {
                 blob.digest: self._archive.path(each, p) for each in kept for p, blob in enumerate(each.blobs)
             }
-            listing = self._listings.add(list_to_json(kept))
-            self._info = KeptInfo(
-                count=len(kept),
-                size=sum(each.size for each in kept),
-                limit=self._archiver.keep_limit(),
-                refused=self._refused,
-                list_digest=listing.digest,
-                list_size=listing.size,
-            )
+            self._published = kept, self._listings.add(list_to_json(kept))
 
     # ---- other servers' snapshots
 
     async def copy_periodically(self) -> None:
         """Also look whenever the syncer changes, as when this server has come back."""
         core = self._driver.core
+        await asyncio.to_thread(self._publish)  # the owner asks for the room before the first request
         await self._driver.wait_until(self.is_used)
         while True:
             term = core.ledger.term

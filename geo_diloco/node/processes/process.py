@@ -54,8 +54,6 @@ class JoinOrder:
     keeps_bases: bool = False
     download_limit: int | None = None
     """The most bytes that the run's files may have, with the corpus that a standby copies."""
-    allowance: int | None = None
-    """For a standby: what the default disk limit leaves for this member's files of the run."""
     base_bytes: int = 0
     """The announced size of the base model, whose files the learners of one machine share."""
     settings: dict[str, Any] = field(default_factory=dict)

@@ -49,6 +49,7 @@ from geo_diloco.node.context import NodeContext
 from geo_diloco.node.folder.credentials import write_invite, write_owner_invites
 from geo_diloco.node.folder.founding import default_roots, draft_folder, settle_draft
 from geo_diloco.node.folder.rundir import RunDir, disk_failures, hold, joined_snapshot, origin_digest, read_manifest
+from geo_diloco.node.handlers.archive import check_kept_room
 from geo_diloco.node.handlers.elector import read_vote_record
 from geo_diloco.node.resources.disk import keeps_history
 from geo_diloco.node.resources.estimates import can_run_model, check_resources, mapped_threads, memory_budget
@@ -198,6 +199,7 @@ def _complete_manifest(
         layout = layout_for_run(model, manifest)
         allocated = 0 if in_files else sum(each.nbytes for each in model.parameters() if is_held(each))
         check_resources(manifest, layout, "syncer", config, run_dir.root, allocated_bytes=allocated)
+        check_kept_room(manifest, layout, config, run_dir.root)
         manifest = prepare_corpus(manifest, store, config.data_dir, log, model if runs_model else None, journals)
     manifest = _store_plan_marks(manifest, store.root)
     owner = Identity.load_or_create(run_dir.key)

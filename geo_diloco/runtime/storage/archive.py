@@ -98,6 +98,15 @@ def new_mark(tokens: int, used: Collection[int]) -> int:
     return next((mark for mark in range(tokens, 0, -1) if mark not in used), tokens)
 
 
+def marks_ahead(tokens: int, end: int, keep_every: int, keep_at: int) -> int:
+    """Count the snapshots that a run at `tokens` keeps until `end`. If that is 0, only the next multiple counts."""
+    if not keep_every:
+        return int(keep_at > 0)
+    multiples = max(0, end // keep_every - tokens // keep_every) if end else 1
+    is_a_multiple = keep_at > tokens and keep_at % keep_every == 0 and keep_at <= end
+    return multiples + int(keep_at > 0 and not is_a_multiple)
+
+
 def room_remedy(*, deleting_helps: bool) -> str:
     """Say how a server gets room for one more snapshot. Nobody should delete a snapshot for nothing."""
     remedy = "free some disk space on the server, or restart it with a higher --max-disk if it has one"
@@ -111,9 +120,19 @@ def _comparable(snapshots: Sequence[ArchivedSnapshot]) -> list[ArchivedSnapshot]
     return [each for each in measured if each.sequences == measured[-1].sequences]
 
 
-def best_snapshot(snapshots: Sequence[ArchivedSnapshot]) -> ArchivedSnapshot | None:
+def lowest_loss(snapshots: Sequence[ArchivedSnapshot]) -> ArchivedSnapshot | None:
     """Return the newest snapshot with the lowest comparable loss. `snapshots` are oldest first."""
     return min(reversed(_comparable(snapshots)), key=lambda each: each.loss or 0.0, default=None)
+
+
+def best_snapshot(snapshots: Sequence[ArchivedSnapshot]) -> ArchivedSnapshot | None:
+    """Return what users call `best`: the snapshot with the lowest loss, unless that has the initial weights.
+
+    A rollback brings those back under a later number.
+    """
+    lowest = lowest_loss(snapshots)
+    is_untrained = lowest is not None and any(each.commit == 0 and each.digests == lowest.digests for each in snapshots)
+    return None if is_untrained else lowest
 
 
 def thinned(snapshots: Sequence[ArchivedSnapshot], count: int) -> list[ArchivedSnapshot]:
@@ -121,7 +140,7 @@ def thinned(snapshots: Sequence[ArchivedSnapshot], count: int) -> list[ArchivedS
 
     The one with the best loss has priority, then the newest periodic one, then others at gaps that grow with age.
     """
-    best = best_snapshot(snapshots)
+    best = lowest_loss(snapshots)
     beaten = [each for each in _comparable(snapshots) if each is not best]
     unmarked = [each for each in snapshots if not each.marks]
     kept = [each for each in unmarked if each.periodic or (each.loss is not None and each not in beaten)]
@@ -176,9 +195,16 @@ class SnapshotArchive:
             )
         best = best_snapshot(records)
         names = ({"best": best} if best else {}) | {str(each.commit): each for each in records}
-        if (found := names.get(str(name).strip().lower())) is None:
+        wanted = str(name).strip().lower()
+        if wanted in names:
+            return names[wanted]
+        if wanted != "best":
             raise ConfigError(f"{self.root.parent} has no snapshot {str(name)[:40]!r}; choose from {', '.join(names)}")
-        return found
+        why = "the initial weights have the lowest loss" if lowest_loss(records) else "none has a loss"
+        raise ConfigError(
+            f"{self.root.parent} has no best snapshot: of those that no rollback has discarded, {why}",
+            remedy=f"give --snapshot one of the numbers {', '.join(names)}",
+        )
 
     def kept_for(self, mark: int) -> ArchivedSnapshot | None:
         """Return the snapshot that is kept for a value of `keep_at`, or a multiple of `keep_every`."""

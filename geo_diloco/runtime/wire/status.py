@@ -97,6 +97,7 @@ class KeptInfo(_StatusModel):
     count: int = 0
     size: int = 0
     limit: int = 0  # the most bytes that they may take
+    room: int | None = None  # how many more fit; None before 0.16.0
     refused: int = 0  # the last mark, in tokens, for which there was no room
     list_digest: str = ""  # of the blob that lists them
     list_size: int = 0

@@ -49,6 +49,7 @@ from geo_diloco.tools.admin.owner import (
     send_order,
     wait_syncer,
 )
+from geo_diloco.tools.admin.room import check_room
 
 DURABLE_S = 120.0
 """How long to wait for an amendment to become durable, allowing for a handover or an election."""
@@ -87,6 +88,7 @@ def amend(
     Raises:
         ConfigError: A setting can't be amended, the key is not the owner's, the run is finished, or `confirm` declined.
         ManifestError: A value is not allowed for this run.
+        ResourceError: A server has no room for the snapshots that `keep_every` or `keep_at` asks for.
         InviteError: `where` is neither a folder nor a valid invite.
         RunDirError: The folder has no readable invite.
         DirectoryError: No syncer was found within `limit_s`.
@@ -109,6 +111,8 @@ def amend(
 class Proposal(NamedTuple):
     changes: Changes
     warnings: Sequence[str] = ()
+    needs_room: bool = False
+    """Whether every server must have room for the snapshots that it asks for."""
 
 
 Propose = Callable[[RunStatus, RunManifest], Proposal]
@@ -138,7 +142,9 @@ async def _send(
         syncer = await wait_syncer(finder, limit_s=limit_s)
         finder.check_owner(run.identity)
         status = await _newest_status(finder, syncer)
-        changes, cautions = propose(status, finder.manifest)
+        changes, cautions, needs_room = propose(status, finder.manifest)
+        if needs_room:
+            cautions = [*cautions, *await check_room(finder, status, changes)]
         ejection = ejection_warning(finder.manifest, status, changes)
         if ejection and not may_eject:
             raise _WouldEject(ejection)
@@ -239,7 +245,7 @@ def parse_proposal(
     # The wire format has narrower limits than a manifest.
     if why_not := why_not_changes(changes) or why_not_data(changes, manifest.rules(), ()):
         raise ConfigError(f"--set: {text_of(why_not)}")
-    return Proposal(changes, warnings)
+    return Proposal(changes, warnings, needs_room=True)
 
 
 def _excluded(

@@ -53,7 +53,7 @@ from geo_diloco.node.startup.consent import is_trusted
 from geo_diloco.protocol.access import is_run_open
 from geo_diloco.protocol.chain.series import CurveRow
 from geo_diloco.protocol.metrics import selected_metric, signed
-from geo_diloco.runtime.storage.archive import best_snapshot
+from geo_diloco.runtime.storage.archive import best_snapshot, lowest_loss
 from geo_diloco.runtime.storage.assets import file_ref
 from geo_diloco.runtime.storage.description import read_description
 from geo_diloco.runtime.storage.disk import atomic_write
@@ -409,7 +409,7 @@ class FinalModel(NamedTuple):
     weights: StoredWeights
     cost: float | None
     is_best: bool
-    """Whether it is no worse than the archive's best snapshot."""
+    """Whether it is trained, and was measured to be no worse than any of the archive's snapshots."""
 
 
 def unarchived_final(folder: RunDir) -> FinalModel | None:
@@ -425,12 +425,15 @@ def unarchived_final(folder: RunDir) -> FinalModel | None:
         manifest = read_manifest(folder)
         status = _status_of(folder, manifest)
         first_seq = max(final.rollback, sequences_amended_at(status))
-        costs = [signed(manifest.script, value) for seq, _, _, value in _curve(status) if seq >= first_seq]
-        best = best_snapshot(records)
-        if not costs or best is None or best.loss is None:
-            return FinalModel(final, costs[-1] if costs else None, is_best=False)
+        first_commit = final.commit if manifest.script is None else 0  # a script's values are estimates throughout
+        rows = [row for row in _curve(status) if row.seq >= first_seq and row.commits >= first_commit]
+        cost = signed(manifest.script, rows[-1].loss) if rows else None
+        best = lowest_loss(records)
+        is_untrained = any(each.commit == 0 and each.digests == tuple(final.digests) for each in records)
+        if cost is None or best is None or best.loss is None or is_untrained:
+            return FinalModel(final, cost, is_best=False)
         is_comparable = bool(best.sequences) or not sequences_amended_at(status)
-        return FinalModel(final, costs[-1], is_best=costs[-1] <= best.loss or not is_comparable)
+        return FinalModel(final, cost, is_best=cost <= best.loss or not is_comparable)
     return None
 
 

@@ -150,8 +150,9 @@ def _plan(folder: RunDir, manifest: RunManifest, settings: Sequence[str]) -> _Pl
         # Setting the learning rate permanently marks the run as incompatible with releases that lack `extend`.
         changes = replace(changes, learning_rate=changes.learning_rate or rules.inner.learning_rate)
     if rules.cooldown.cooldown_from:
-        changes, missing = _before_cooldown(changes, folder, rules, ledger)
-        warnings += missing
+        reopening = _before_cooldown(changes, folder, rules, ledger)
+        changes = reopening.changes
+        warnings += reopening.warnings
     stop = rules_after(rules, changes).stop
     share = max((used[name] / limit for name in used if (limit := getattr(stop, name))), default=0.0)
     first_share = ledger.leases.frontier if changes.weights else 0

@@ -10,7 +10,7 @@ from typing import Any
 
 from geo_diloco.common.observability import size_text
 from geo_diloco.errors import ConfigError, ResourceError, SlowError
-from geo_diloco.manifest import ScriptSpec
+from geo_diloco.manifest import RunManifest, ScriptSpec
 from geo_diloco.node.folder.finished import ended_status
 from geo_diloco.node.folder.rundir import RunDir, disk_failures, is_held, read_manifest, serving_folder
 from geo_diloco.node.search import POLL_S
@@ -18,9 +18,10 @@ from geo_diloco.protocol.metrics import selected_metric, signed
 from geo_diloco.runtime.net.client import fetch_kept
 from geo_diloco.runtime.storage.archive import SnapshotArchive, best_snapshot, new_mark, room_remedy
 from geo_diloco.runtime.wire.status import KeptInfo, RunStatus
-from geo_diloco.tools.admin.amend import amend
+from geo_diloco.tools.admin.amend import Proposal, parse_proposal, send_amendment
 from geo_diloco.tools.admin.locate import LocatedPeer
 from geo_diloco.tools.admin.owner import OwnedRun, load_owned_run, open_finder, running_status, wait_syncer
+from geo_diloco.tools.admin.room import server_name, servers_by_room
 from geo_diloco.tools.admin.stopped import folder_archive
 
 KEEP_S = 600.0
@@ -38,9 +39,10 @@ def list_snapshots(run_dir: Path | str) -> list[dict[str, Any]]:
     Returns:
         One dict for each snapshot, oldest first, with its commit number (`snapshot`), its `heldout_loss` (None if not
         measured), the time `saved_at`, and whether it is the `best`. Weights that a rollback has discarded are never
-        the best, nor are those measured on other sequences than the newest snapshot. In a script run, `reported` maps
-        the selected metric to the value that the learners reported. `kept_tokens` is None unless the snapshot is kept
-        for good, and then the tokens that were merged into it. Once the run has ended, its final model is listed too.
+        the best, nor are those measured on other sequences than the newest snapshot. None is the best while the initial
+        weights have the lowest loss. In a script run, `reported` maps the selected metric to the value that the
+        learners reported. `kept_tokens` is None unless the snapshot is kept for good, and then the tokens that were
+        merged into it. Once the run has ended, its final model is listed too.
 
     Raises:
         RunDirError: The folder has no readable manifest.
@@ -90,14 +92,17 @@ def kept_usage(run_dir: Path) -> KeptInfo | None:
 
 
 def keep_snapshot(run_dir: Path, *, key: Path | None, confirm: Callable[[str], bool]) -> str:
-    """Make every server keep the current weights, and describe the outcome. The errors are those of `amend`."""
+    """Make every server keep the current weights, and describe the outcome. The errors are those of `amend`.
+
+    The weights are about to change, so one full server does not stop the others from keeping them.
+    """
     folder = serving_folder(run_dir)
     run = load_owned_run(str(run_dir), key)
     status = ended_status(run.run, [folder]) or asyncio.run(_syncers_status(run))
     if status.finished:
         raise ConfigError(
             "the run is finished, so its snapshots stay as they are",
-            remedy="to copy one, use `geo-diloco export RUN --snapshot best --to FOLDER`",
+            remedy="to copy one, use `geo-diloco export RUN --snapshot N --to FOLDER`",
         )
     if not status.tokens_total:
         raise ConfigError("nothing is merged yet", remedy="repeat the command once `geo-diloco status` shows a merge")
@@ -109,8 +114,20 @@ def keep_snapshot(run_dir: Path, *, key: Path | None, confirm: Callable[[str], b
         )
     archive = SnapshotArchive(folder.snapshots)
     mark = unused_mark(run, status)
-    amend(str(run_dir), [f"keep_at={mark}"], key=key, confirm=confirm)
-    return _wait_kept(folder, archive, mark)
+    full = asyncio.run(_full_servers(run))
+
+    def propose(status: RunStatus, manifest: RunManifest) -> Proposal:
+        return parse_proposal([f"keep_at={mark}"], status.rules, manifest, run.folder)._replace(needs_room=False)
+
+    send_amendment(run, propose, wait=True, limit_s=None, confirm=confirm)
+    outcome = _wait_kept(run, folder, archive, mark)
+    return f"{outcome}; there is no room for it on {', '.join(full)}" if full else outcome
+
+
+async def _full_servers(run: OwnedRun) -> list[str]:
+    async with open_finder(run) as finder:
+        await wait_syncer(finder)
+        return [server_name(server) for room, server in await servers_by_room(finder) if not room]
 
 
 async def _syncers_status(run: OwnedRun) -> RunStatus:
@@ -159,10 +176,11 @@ def _refusal(problem: str, usage: KeptInfo) -> ResourceError:
     )
 
 
-def _wait_kept(folder: RunDir, archive: SnapshotArchive, mark: int) -> str:
+def _wait_kept(run: OwnedRun, folder: RunDir, archive: SnapshotArchive, mark: int) -> str:
     deadline = time.monotonic() + KEEP_S
     while (record := archive.kept_for(mark)) is None:
         if not is_held(folder.root):
+            asyncio.run(wait_kept_anywhere(run, mark))
             return "the running servers keep a snapshot; this folder's peer copies it when it runs again"
         usage = kept_usage(folder.root)
         if usage is not None and usage.refused == mark:

@@ -1,6 +1,5 @@
 """Real processes: a lent folder of links, as in a Hugging Face cache, is read only with --follow-links."""
 
-import json
 import shutil
 
 import pytest
@@ -43,8 +42,5 @@ def test_a_plain_learner_and_a_trusted_member_follow_links_only_on_request(tmp_p
         run.run("trust", "group", "trust", "lab", "ada")
         receipts = "member/group-run-*/standby/corpus-copy-0"
         run.wait(lambda: list(tmp_path.glob(receipts)), "the standby to recognise the copy")
-        (receipt,) = tmp_path.glob(receipts)
-        allowance = receipt.with_name("disk-allowance")
-        allowed = run.wait(lambda: allowance.exists() and allowance.read_text(), "the standby to store its allowance")
-        assert 0 < json.loads(allowed) <= 50e9
+        assert len(list(tmp_path.glob(receipts))) == 1
         assert "leads out" not in run.log("member")

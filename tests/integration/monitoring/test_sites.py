@@ -68,7 +68,7 @@ def test_sites_are_watched_through_a_silence_a_rollback_and_a_takeover(tmp_path)
 
         run.command("amend", run.folder, "--set", "learning_rate=0.002", "--set", "every_seconds=3")
         run.wait_said(run.owner, "tokens: learning_rate=0.002, every_seconds=3")
-        run.wait(lambda: run.ask("snapshots", run.folder), "a snapshot")
+        run.wait(lambda: any(each["best"] for each in run.ask("snapshots", run.folder)), "a trained snapshot")
         run.command("rollback", run.folder, "--yes")
         run.wait_said(run.owner, "the model was rolled back at")
 

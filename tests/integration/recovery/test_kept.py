@@ -9,7 +9,7 @@ from transformers import AutoModelForCausalLM
 
 import geo_diloco
 from geo_diloco.config import PeerConfig
-from geo_diloco.errors import ConfigError, ResourceError
+from geo_diloco.errors import ConfigError, DiskShortageError, ResourceError
 from geo_diloco.node import amend, export, hand_over, list_snapshots, replay, rollback
 from geo_diloco.node.api.standby import Standby
 from geo_diloco.node.handlers import archive, keeping
@@ -61,6 +61,10 @@ def test_a_kept_snapshot_outlasts_better_ones_within_the_limit(tmp_path, monkeyp
 
         rollback(folder, number)
         trainer.wait_for_weights(tmp_path / "first")
+        with pytest.raises(DiskShortageError, match="--delete N"):
+            amend(str(folder), ["keep_at=1B"])
+        for each in kept(folder).values():
+            delete_snapshot(folder, each.commit)
         amend(str(folder), ["keep_at=1B"])
         with pytest.raises(ConfigError, match="keep_at=1000000000"):
             keep(folder)
@@ -95,3 +99,32 @@ def test_every_server_has_each_mark_although_one_was_away(tmp_path, monkeypatch)
     source = next(each for each in others if kept(each)[missed].commit == copy.commit)
     pairs = zip(weights(folder, copy, tmp_path / "a"), weights(source, copy, tmp_path / "b"), strict=True)
     assert all(torch.equal(*pair) for pair in pairs)
+
+
+def test_the_owner_learns_when_asking_that_a_standby_cannot_keep_a_snapshot(tmp_path, monkeypatch):
+    folder = tmp_path / "founder"
+    room = 0
+    real_room = archive.Archiver.room
+
+    def room_of(archiver, marked_bytes):
+        return real_room(archiver, marked_bytes) if archiver._ctx.run_dir.root == folder else room
+
+    monkeypatch.setattr(archive.Archiver, "room", room_of)
+    config = PeerConfig(run_dir=tmp_path / "site", name="north", announce="127.0.0.1", port=0)
+    with found(tmp_path) as founder, Standby(geo_diloco.Invite.parse(founder.invite), config):
+        with join(founder.invite, tmp_path / "learner") as peer:
+            Trainer(peer).train(lambda: founder.status()["commits"] >= 2 and founder.status()["election"]["standbys"])
+        for setting in ("keep_every=1M", "keep_at=1M"):
+            with pytest.raises(DiskShortageError, match=r"north.* has room for 0 more"):
+                amend(str(folder), [setting])
+        assert not founder.status()["amended"]
+        assert re.fullmatch(r"snapshot \d+ is kept, .* no room for it on .*north.*", keep(folder))
+
+        room = 5
+        with pytest.raises(DiskShortageError, match=r"needs 10; .*a larger keep_every"):
+            amend(str(folder), ["tokens=10M", "keep_every=1M"])
+        assert not amend(str(folder), ["tokens=10M", "keep_every=2M"])["warnings"]
+        with pytest.raises(DiskShortageError, match="needs 6"):
+            amend(str(folder), ["tokens=12M"])
+        room = 0
+        assert amend(str(folder), ["tokens=8M"])["given"] == ["tokens"]  # a shorter run asks for nothing more

@@ -139,14 +139,14 @@ def test_a_rollback_keeps_the_weights_that_it_replaces_or_is_refused(tmp_path, m
         with monkeypatch.context() as full_disk:
             full_disk.setattr(keeping, "RESERVE_COPIES", 1 << 50)
             with pytest.raises(RefusedError, match="current weights must be kept first") as refusal:
-                rollback(folder, "best")
+                rollback(folder, 0)
         assert "--delete" not in str(refusal.value)
         assert not any(each.restores for each in commits_of(folder))
 
         trained = newest_digests(folder)
         with monkeypatch.context() as at_limit:
             at_limit.setattr(archiving, "KEPT_MAX", 0)
-            outcome = rollback(folder, "best")
+            outcome = rollback(folder, 0)
         (replaced,) = kept_in(folder)
         assert outcome.endswith(f"kept as snapshot {replaced.commit}")
         assert replaced.digests == trained

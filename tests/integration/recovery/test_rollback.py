@@ -94,8 +94,9 @@ def test_after_a_rollback_the_best_snapshot_is_not_a_discarded_one(tmp_path: Pat
             Trainer(peer).train(lambda: best(folder)["snapshot"] >= 6)
         rollback(folder, 0)
         wait_until((folder / "snapshots/rollbacks.json").exists, "the founder's record of the rollback")
-        assert best(folder)["snapshot"] == 0
-    assert SnapshotArchive(folder / "snapshots").find("best").commit == 0  # without the chain
+        assert not any(each["best"] for each in list_snapshots(folder))
+    with pytest.raises(ConfigError, match="no best snapshot"):
+        SnapshotArchive(folder / "snapshots").find("best")  # without the chain
     facts = json.loads((export(folder, tmp_path / "model") / "geo_diloco.json").read_text())
     assert (facts["tokens"], facts["unmerged_fragments"]) == (0, [0, 1])
 

@@ -114,6 +114,30 @@ def test_what_the_converter_does_not_know_is_refused_without_weights(installed, 
         rehearse(converter_for("q8_0"), manifest_without_weights(model_type=family))
 
 
+@pytest.mark.parametrize(
+    ("family", "fixed"),
+    [("qwen3_moe", True), ("qwen3_next", True), ("lfm2_moe", True), ("qwen2_moe", False), ("olmoe", False)],
+)
+def test_no_file_is_written_for_experts_that_llama_cpp_would_weight_differently(family, fixed, monkeypatch):
+    monkeypatch.setattr(converter, "fetch_converter", lambda home, say: None)
+    config = Path("config.json")
+    config.write_text(json.dumps({"model_type": family, "norm_topk_prob": not fixed}))
+    with pytest.raises(ModelError, match=r"ignores norm_topk_prob.*is complete without"):
+        add_gguf(converter_for("q8_0"), Path(), "repeat it")
+    assert not Path(converter.GGUF_FILE).exists()
+    config.write_text(json.dumps({"model_type": family, "norm_topk_prob": fixed}))
+    assert not converter.why_unfaithful(Path())
+    config.write_text(json.dumps({"model_type": family}))
+    assert bool(converter.why_unfaithful(Path())) == (family == "qwen3_moe")  # the only default that differs
+
+
+def test_such_experts_are_refused_before_training(monkeypatch):
+    monkeypatch.setattr(converter, "fetch_converter", lambda home, say: None)
+    manifest = manifest_without_weights(model_type="qwen3_moe", num_experts=4, num_experts_per_tok=2)
+    with pytest.raises(ModelError, match=r"ignores norm_topk_prob = false.*leave out --gguf"):
+        rehearse(converter_for("q8_0"), manifest)
+
+
 @pytest.mark.slow
 def test_a_known_model_passes_without_weights(knows_tokenizer):
     rehearse(converter_for("q8_0"), manifest_without_weights())

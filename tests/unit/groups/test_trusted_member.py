@@ -9,7 +9,7 @@ import pytest
 from geo_diloco.config import default_root, peer_config_from
 from geo_diloco.errors import ConfigError, DiskShortageError, GeoDilocoError, ResourceError
 from geo_diloco.groups import member as member_module
-from geo_diloco.groups.membership import BASES_BYTES, KEPT_DAYS, MemberFolder
+from geo_diloco.groups.membership import BASES_BYTES, MemberFolder
 from geo_diloco.groups.standby import ATTEMPTS, RETRY_MAX_S
 from geo_diloco.node.addresses.settings import with_stored_settings
 from geo_diloco.node.folder.rundir import RunDir
@@ -93,15 +93,6 @@ def test_a_standbys_download_has_a_default_limit(start):
     bench = start()
     bench.tell(GroupStage.TRAINING, **TRUSTED)
     assert 0 < bench.standbys[-1].order.download_limit <= BASES_BYTES
-
-
-@pytest.mark.parametrize(
-    ("settings", "allowance"), [({}, BASES_BYTES), ({"volunteer": True}, BASES_BYTES), ({"max_disk": "90GB"}, None)]
-)
-def test_a_standby_is_told_the_default_disk_limit(start, machine, settings, allowance):
-    bench = start(**settings)
-    bench.tell(GroupStage.TRAINING, **TRUSTED)
-    assert bench.standbys[-1].order.allowance == allowance
 
 
 def test_a_resting_member_does_not_stand_by(start):
@@ -204,7 +195,7 @@ def test_a_result_outlasts_a_restart_and_another_run_until_it_is_collected(start
     bench = start()
     finish_alone(bench, lose_owner, monkeypatch)
     assert not bench.member.is_busy
-    assert f"for up to {KEPT_DAYS} days" in bench.said[-1]
+    assert "until its owner collects it" in bench.said[-1]
 
     bench = start()
     assert bench.tell(GroupStage.TRAINING, run=2, awaited=[RUN]) == MemberState.TRAINING
@@ -227,15 +218,20 @@ def test_a_standby_stays_for_an_owner_that_has_not_invited_it_again_yet(start):
     assert len(bench.standbys) == 1
 
 
-@pytest.mark.parametrize("days", [KEPT_DAYS - 1, KEPT_DAYS + 1])
-def test_a_result_waits_for_the_stated_time(start, lose_owner, monkeypatch, days):
+@pytest.mark.parametrize("is_complete", [True, False])
+@pytest.mark.parametrize(("awaited", "stays"), [(None, True), ([RUN], True), ([], False)])
+def test_age_costs_a_run_only_once_the_owner_no_longer_awaits_it(
+    start, lose_owner, monkeypatch, is_complete, awaited, stays
+):
     bench = start()
     finish_alone(bench, lose_owner, monkeypatch)
+    membership = bench.member._membership
+    membership.mark_complete(RUN, is_complete=is_complete)
+    membership.awaited = awaited
     for path in bench.root.rglob("*"):
-        os.utime(path, (time.time() - 86400 * days,) * 2)
-    bench = start()
-    bench.act()
-    assert bool(bench.runs()) == (days < KEPT_DAYS)
+        os.utime(path, (time.time() - 86400 * 1000,) * 2)
+    membership.remove_old_runs()
+    assert membership.is_kept(RUN) == stays
 
 
 def test_a_waiting_result_counts_towards_the_disk_limit(start, lose_owner, monkeypatch):

@@ -55,6 +55,19 @@ def test_masking_is_refused_where_it_would_do_nothing(tmp_path):
         prepare_masks(RunManifest(model=recurrent, data=MASKED), tmp_path)
 
 
+@pytest.mark.parametrize("family", ["bloom", "mpt", "deepseek_v32", "deepseek_v4", "glm_moe_dsa"])
+def test_a_model_that_ignores_the_masks_is_refused_without_its_weights(tmp_path, family):
+    model = ModelSpec(config={"model_type": family, "num_hidden_layers": 2})
+    with pytest.raises(ModelError, match=r"attend to each other; remove data\.mask_documents"):
+        prepare_masks(RunManifest(model=model, data=MASKED), tmp_path)
+
+
+@pytest.mark.parametrize("family", ["llama", "qwen3", "qwen3_moe", "gpt2", "gemma3_text", "olmo2", "deepseek_v3"])
+def test_a_model_that_follows_the_masks_is_accepted_without_its_weights(tmp_path, family):
+    model = ModelSpec(config={"model_type": family, "num_hidden_layers": 2})
+    assert prepare_masks(RunManifest(model=model, data=MASKED), tmp_path).data == MASKED
+
+
 @pytest.mark.parametrize(
     "options", [{}, {"vocab_size": 1100}, {"vocab_size": 1100, "model_type": "gemma2", "final_logit_softcapping": 2.0}]
 )

@@ -11,12 +11,14 @@ from typing import Any
 import pytest
 import torch
 
-from geo_diloco.node.folder.allowance import record_allowance
+from geo_diloco.config import PeerConfig
+from geo_diloco.errors import ConfigError, DiskShortageError
+from geo_diloco.manifest import EvalSpec, StopSpec
 from geo_diloco.node.handlers import archive
 from geo_diloco.node.handlers.rollback import describe_jump
 from geo_diloco.node.resources.estimates import estimate
 from geo_diloco.numerics.fragments import layout_from_module
-from geo_diloco.runtime.storage.archive import ArchivedSnapshot, SnapshotArchive, thinned
+from geo_diloco.runtime.storage.archive import ArchivedSnapshot, SnapshotArchive, marks_ahead, thinned
 from geo_diloco.runtime.storage.rollbacks import Rollback, is_discarded
 from tests.support.node.contexts import node_context
 from tests.support.node.large_run import MANIFEST
@@ -62,21 +64,61 @@ def test_an_estimate_in_a_script_runs_last_sweep_does_not_beat_the_final_model(t
     assert SnapshotArchive(tmp_path / "snapshots").find("best").commit == best
 
 
-def test_kept_snapshots_stay_within_a_members_default_disk_limit(tmp_path: Path) -> None:
-    (tmp_path / "checkpoint-of-the-learner").write_bytes(bytes(4 * 10**6))
+@pytest.mark.parametrize("old_allowance", ["", "-2000000000", "1000"])
+def test_kept_snapshots_get_half_of_the_free_disk_whatever_a_member_once_allowed(tmp_path, monkeypatch, old_allowance):
     ctx = node_context("syncer", tmp_path / "standby", MANIFEST, LAYOUT)
-    record_allowance(ctx.run_dir, 12 * 10**6)
+    (ctx.run_dir.root / "disk-allowance").write_text(old_allowance)
+    monkeypatch.setattr(ctx.store, "free_bytes", lambda: 103 * 10**6)
     archiver = archive.Archiver(ctx)
-    record = ArchivedSnapshot(
-        commit=0, loss=None, saved_at=0, periodic=False, layout_digest=LAYOUT.digest, num_elements=LAYOUT.num_elements
-    )
-    for commit in range(1, 10):
-        if archiver.can_keep():
-            archiver.keep(replace(record, commit=commit, marks=(commit,)), map(torch.zeros, LAYOUT.num_elements))
-    assert len(SnapshotArchive(ctx.run_dir.snapshots).records()) == 2  # half of 12 - 4 MB, less three copies
-    record_allowance(ctx.run_dir, None)
-    assert archiver.can_keep()
     ctx.chain.close()
+    assert archiver.can_keep()
+    assert archiver.room(0) == 50  # half of what three copies leave
+
+
+@pytest.mark.parametrize(
+    ("tokens", "end", "every", "at", "count"),
+    [(50, 0, 0, 7, 1), (0, 0, 10, 0, 1), (25, 100, 10, 0, 8), (0, 100, 10, 50, 10), (0, 99, 10, 5, 10)],
+)
+def test_the_snapshots_that_a_run_will_keep_are_counted(tokens, end, every, at, count):
+    assert marks_ahead(tokens, end, every, at) == count
+
+
+@pytest.mark.parametrize(("every", "max_disk"), [(10**3, 0), (10**5, 10**8)])
+def test_a_manifest_may_not_ask_for_more_snapshots_than_its_founder_can_keep(tmp_path, every, max_disk):
+    def check(keep_every):
+        manifest = replace(MANIFEST, stop=StopSpec(tokens=10**7), evaluation=EvalSpec(keep_every=keep_every))
+        archive.check_kept_room(manifest, LAYOUT, PeerConfig(max_disk=max_disk), tmp_path)
+
+    with pytest.raises(DiskShortageError, match=f"asks to keep {10**7 // every:,} snapshots"):
+        check(every)
+    check(10**7)
+
+
+@pytest.mark.parametrize(
+    "snapshots",
+    [
+        pytest.param([(0, 5.0, 0)], id="only the initial weights"),
+        pytest.param([(0, 5.0, 0), (13, None, 1)], id="a kept one without a loss"),
+        pytest.param([(0, 5.0, 0), (13, 6.0, 1)], id="a worse one"),
+        pytest.param([(0, 5.0, 0), (13, 5.0, 0)], id="restored initial weights"),
+        pytest.param([(0, None, 0), (13, None, 1)], id="no losses"),
+    ],
+)
+def test_the_best_snapshot_is_never_untrained_or_unmeasured(tmp_path, snapshots):
+    stored = SnapshotArchive(tmp_path)
+
+    def add(commit, loss, weight):
+        shape = {"layout_digest": LAYOUT.digest, "num_elements": (4,)}
+        record = ArchivedSnapshot(commit=commit, loss=loss, saved_at=0, periodic=True, **shape)
+        stored.add(record, [torch.full((4,), float(weight))])
+
+    for each in snapshots:
+        add(*each)
+    with pytest.raises(ConfigError, match=r"no best snapshot.*one of the numbers 0"):
+        stored.find("best")
+    assert stored.find(0).commit == 0
+    add(20, 4.0, 2)
+    assert stored.find("best").commit == 20
 
 
 def test_the_snapshot_that_a_rollback_restores_outlasts_a_better_one(tmp_path: Path) -> None:

@@ -48,7 +48,7 @@ def test_a_server_that_does_not_answer_is_not_taken_to_keep_nothing(tmp_path, cl
     async def copy():
         async with make_session() as session:
             context = Mock(run_dir=RunDir(tmp_path))
-            evaluation = Mock(**{"archiver.keep_limit.return_value": 0})
+            evaluation = Mock(**{"archiver.keep_limit.return_value": 0, "archiver.room.return_value": 0})
             handler = KeepHandler(context, Mock(), evaluation, Mock(), session)
             return await handler.copy_from(f"http://127.0.0.1:{closed_port}")
 
@@ -65,7 +65,7 @@ def test_a_restarted_server_lists_its_snapshots_although_it_knows_no_other(tmp_p
     switched_off = SimpleNamespace(changes=Changes(keep_every=0))
     ledger = SimpleNamespace(amended=[switched_off], roster=(), opened=None)
     driver = Mock(core=SimpleNamespace(rules=SimpleNamespace(evaluation=EvalSpec()), ledger=ledger))
-    evaluation = Mock(**{"archiver.keep_limit.return_value": 0})
+    evaluation = Mock(**{"archiver.keep_limit.return_value": 0, "archiver.room.return_value": 0})
     handler = KeepHandler(context, driver, evaluation, Mock(**{"url_of.return_value": None}), Mock())
     asyncio.run(handler.settle())
     assert handler.status().count == 1

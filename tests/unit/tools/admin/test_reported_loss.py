@@ -2,6 +2,7 @@
 
 import json
 import shutil
+from importlib import import_module
 from unittest.mock import Mock
 
 import pytest
@@ -14,6 +15,7 @@ from geo_diloco.node.folder.finished import ended_status, last_status, save_setb
 from geo_diloco.node.folder.rundir import RunDir, read_manifest
 from geo_diloco.node.handlers.rollback import RollbackHandler
 from geo_diloco.protocol.amendments import Changes
+from geo_diloco.protocol.chain.series import CurveRow
 from geo_diloco.runtime.storage.chain import read_entries
 from geo_diloco.runtime.wire.status import RunStatus, SetbacksInfo
 from geo_diloco.tools.admin.stopped import stopped_status
@@ -70,6 +72,14 @@ def test_the_final_model_is_listed_although_the_archive_lacks_it(root):
     assert listed | {"saved_at": 0} == archived | {"saved_at": 0}
     assert sum(each["best"] for each in rows) == 1
     assert facts(root / "founder", snapshot=14)["final"]
+
+
+def test_the_final_model_does_not_become_the_best_with_the_loss_of_earlier_weights(root, monkeypatch):
+    shutil.rmtree(root / "founder/snapshots/14")
+    exporting = import_module("geo_diloco.tools.admin.export")
+    monkeypatch.setattr(exporting, "_curve", lambda status: [CurveRow(10**6, 12, 0, 0.01)])
+    final = list_snapshots(root / "founder")[-1]
+    assert (final["snapshot"], final["heldout_loss"], final["best"]) == (14, None, False)
 
 
 def test_a_discarded_snapshot_is_not_the_best(root, as_if_running):
