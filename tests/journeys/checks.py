@@ -1,6 +1,5 @@
 """The checks by which every journey is judged."""
 
-import copy
 import fnmatch
 import html
 import json
@@ -131,27 +130,13 @@ def _greedy_continuations(model, tokens, count):
             yield [token, *rest]
 
 
-def _as_llama_cpp_routes(run, model):
-    """Return `model`, or a copy with the difference that the export must have warned of."""
-    differs = getattr(model.config, "norm_topk_prob", None) is False
-    assert ("llama.cpp ignores norm_topk_prob" in run.log("export")) == differs
-    if not differs:
-        return model
-    model = copy.deepcopy(model)
-    for module in model.modules():
-        if hasattr(module, "norm_topk_prob"):
-            module.norm_topk_prob = True
-    return model
-
-
 def llama_cpp_agrees(run, export):
     """The first word of an answer is chance, and determines the others."""
     question, answer = task.examples()[1][0]
     chat = task.messages(question, answer)[:1]
     prompt = export.tokenizer.apply_chat_template(chat, add_generation_prompt=True, tokenize=False)
     prompt += " ".join(answer.split()[:2])
-    model = _as_llama_cpp_routes(run, export.model)
-    continuations = _greedy_continuations(model, export.tokenizer.encode(prompt), 4)
+    continuations = _greedy_continuations(export.model, export.tokenizer.encode(prompt), 4)
     expected = [export.tokenizer.decode(each).strip() for each in continuations]
     assert gguf.answer(export.folder, prompt, 4).strip() in expected
 
