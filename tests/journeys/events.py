@@ -40,8 +40,10 @@ def come_and_go(run):
 
     run.reach_midway()
     run.kill(killed)
-    assert run.stop(leaving, signal.SIGINT) == 0
+    run.processes[leaving].send_signal(signal.SIGINT)
+    # At once, since a pause of the third during that slow upload would be a true outage.
     run.allow(1.5)  # a third of this is half of the budget
+    assert run.ended(leaving) == 0
     run.wait_status(is_absence_long, "a long absence of the killed volunteer")
     run.allow(0)
     run.join([killed, leaving])
