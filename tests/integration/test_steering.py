@@ -222,7 +222,7 @@ def test_a_released_learner_is_named_and_refused_and_a_released_syncer_must_upgr
             finish(folder, cooldown=10_000, confirm=warnings.append)
         assert [named in each for each in warnings] == [True] * 4
         peers.wait_commits(2)
-        amend(folder, ["weights=3,1"])
+        amend(folder, ["weights=3,1"], confirm=lambda warning: True)
         assert peers.ended("learner") != 0
         assert "the run needs 0.14.0" in " ".join(peers.log("learner").split())
         peers.learner("learner", invite, "--no-elector")
