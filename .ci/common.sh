@@ -56,10 +56,6 @@ when_idle() {
 
 tools() {
     .ci/tools "$scratch/tools"
-    # The tests of mixed versions run released commits from the history.
-    if [ "$(git rev-parse --is-shallow-repository)" = true ]; then
-        git fetch --quiet --unshallow
-    fi
 }
 
 # This has none of the tests' packages.

@@ -25,7 +25,6 @@ jobs:
     steps:
       - uses: actions/checkout@v7
         with:
-          fetch-depth: 0 # the tests of mixed versions run earlier releases from the history
           persist-credentials: false
       - uses: actions/setup-python@v7
         with:

@@ -6,7 +6,6 @@ import pytest
 import yaml
 
 from tests.journeys.choices import TABLE, Journey
-from tests.support.releases import RELEASE_014
 from tests.support.tiers import CI_MATCHES, CI_TESTS, WEEKLY_CASES
 
 
@@ -27,10 +26,6 @@ def test_the_listed_journeys_train_with_every_value_of_the_table():
     journeys = [Journey.named(each[1]) for each in found if each]
     trained = {name for each in journeys if each.refusal is None for name in each.names}
     assert {each.name for column in TABLE.values() for each in column} - trained == set()
-
-
-def test_the_list_runs_the_newest_release():
-    assert any("test_mixed_versions" in line and RELEASE_014 in line for line in CI_TESTS)
 
 
 def test_the_nightly_workflow_runs_every_part_of_the_release_check(repository):

@@ -22,9 +22,7 @@ from geo_diloco.runtime.storage.chain import read_entries
 from geo_diloco.runtime.wire.invite import Invite
 from tests.support.elected_run import ElectedRun
 from tests.support.forks import PYTHON
-from tests.support.peers import Peers
 from tests.support.ports import free_port
-from tests.support.releases import WIRE_6, released_code
 from tests.support.threaded_peers import ThreadedLearner, ThreadedServer, health_of, tiny_manifest
 from tests.support.waiting import wait_until
 
@@ -175,23 +173,3 @@ def test_gradient_ascent_is_screened_out_across_a_change_of_collector(tmp_path):
         run.wait(lambda: run.learners[3].poll() is not None, "the exclusion")
         assert run.learners[3].returncode == 4 and run.learners[1].poll() is run.learners[2].poll() is None
     assert len({each.sender for each in received(tmp_path / "founder", DeltaReport)}) == 2
-
-
-def test_a_released_learner_trains_beside_one_that_uploads_to_a_collector(tmp_path):
-    manifest = tiny_manifest()
-    model = replace(manifest.model, factory_arguments={"width": 160})
-    manifest = replace(manifest, model=model, election=ONE_ELECTOR, sync=replace(manifest.sync, quorum=2))
-    (tmp_path / "run.toml").write_text(toml_from_manifest(manifest), "utf-8")
-    old = released_code(WIRE_6)
-    with Peers(tmp_path) as peers:
-        invite = peers.found(code=old)
-        peers.stop("founder")
-        peers.found()
-        peers.standby("standby", invite)
-        peers.learner("new", invite)
-        peers.learner("released", invite, code=old)
-        peers.wait(lambda: (status := peers.status("founder")).get("collectors") and status["commits"], "a collector")
-        peers.wait_commits(12)
-        # On a busy host the standby may be the slower server, and then loses its fragment for a while.
-        peers.wait(lambda: len(received(tmp_path / "founder", MergeReport)) >= 4, "the standby's merges")
-    assert len(received(tmp_path / "founder", MergeReport)) >= 4

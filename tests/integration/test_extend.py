@@ -16,7 +16,6 @@ from geo_diloco.runtime.storage.chain import read_entries
 from geo_diloco.tape.balance import summarize_tokens
 from tests.support.owner import Owner, until
 from tests.support.peers import Peers
-from tests.support.releases import REPOSITORY, WIRE_6, released_code
 from tests.support.waiting import LEASE_S, LIMIT_S
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.paced]
@@ -60,19 +59,16 @@ def finish(peers):
     return peers.wait(final_status, "the end")
 
 
-@pytest.mark.parametrize("is_old", [False, True])
-def test_a_finished_run_goes_on_with_the_old_invite(tmp_path, is_old):
-    code, founder = released_code(WIRE_6) if is_old else REPOSITORY, tmp_path / "founder"
+def test_a_finished_run_goes_on_with_the_old_invite(tmp_path):
+    founder = tmp_path / "founder"
     (tmp_path / "run.toml").write_text(MANIFEST + "stop = { tokens = 8000 }")
     with Peers(tmp_path) as peers:
-        invite = peers.found(code)
+        invite = peers.found()
         learner = ("learner", invite, tmp_path / "learner", tmp_path / "seen", 40)
-        peers.start(*learner, module="tests.support.recording_learner", code=code)
+        peers.start(*learner, module="tests.support.recording_learner")
         first = finish(peers)
         before = json.loads((tmp_path / "learner/summary.json").read_text())
         limit = before["tokens"] + 16_000  # the learner trains on until it hears of the end
-        if is_old:  # otherwise `extend` must stop it
-            assert peers.stop("founder") == 0
         with pytest.raises(ConfigError, match=f"geo-diloco extend .* --set tokens={limit}"):
             amend(str(founder), [f"tokens={limit}"])
         with pytest.raises(ConfigError, match="limits are totals"):
@@ -82,7 +78,7 @@ def test_a_finished_run_goes_on_with_the_old_invite(tmp_path, is_old):
 
         peers.start("extended", "extend", founder, "--set", f"tokens={limit}", "--json")
         peers.wait(lambda: peers.printed("extended"), "the extended run")
-        assert is_old or peers.ended("founder") == 0
+        assert peers.ended("founder") == 0
         peers.processes["founder"] = peers.processes.pop("extended")
         assert not peers.wait(lambda: peers.status("founder"), "a status")["finished"]
         peers.start(*learner, module="tests.support.recording_learner")

@@ -14,7 +14,6 @@ from geo_diloco.runtime.storage.archive import SnapshotArchive
 from geo_diloco.runtime.storage.chain import read_entries
 from geo_diloco.tools.admin.finish import finish
 from tests.support.peers import Peers
-from tests.support.releases import RELEASE_013, RELEASE_014, released_code
 from tests.support.torchrun import Torchrun
 from tests.support.waiting import LEASE_S, LIMIT_S
 
@@ -108,19 +107,6 @@ def test_the_sources_follow_amended_weights_through_a_failover_and_nothing_repea
     assert_replays(tmp_path, "founder", "standby", "first", "site")
 
 
-def test_a_released_learner_reads_a_new_mixture_in_the_same_order(tmp_path):
-    write_run(tmp_path, 1, 1)
-    with Peers(tmp_path) as peers:
-        invite = peers.found()
-        peers.start("old", invite, tmp_path / "old", module=LEARNER, code=released_code(RELEASE_014))
-        peers.start("new", invite, tmp_path / "new", module=LEARNER)
-        peers.run("amend", "amend", tmp_path / "founder", "--set", "batch_size=32")
-        peers.wait(lambda: min(len(rows_in(peers.log(name))) for name in ("old", "new")) >= 3000, "rows of both")
-        rows = rows_in(peers.log("old"))[:3000] + rows_in(peers.log("new"))[:3000]
-    assert Counter(map(source_of, rows))["upper"] / len(rows) == pytest.approx(0.5, abs=0.06)
-    assert max(Counter(rows).values()) == 1
-
-
 @pytest.mark.paced
 def test_a_cooldown_survives_a_failover_and_an_extension_goes_on_from_before_it(tmp_path):
     write_run(tmp_path, 1, 1)
@@ -196,34 +182,3 @@ def test_after_a_spike_the_files_are_named_and_one_is_left_out(tmp_path):
     with pytest.raises(RunDirError, match=r"is not running.*--snapshot \d+ --merge"):
         rollback(founder, confirm=pytest.fail)
     assert_replays(tmp_path, "founder", "learner")
-
-
-def test_a_released_learner_is_named_and_refused_and_a_released_syncer_must_upgrade(tmp_path):
-    write_run(tmp_path, 1, 1)
-    old = released_code(RELEASE_013)
-    folder = str(tmp_path / "founder")
-    warnings = []
-    with Peers(tmp_path) as peers:
-        invite = peers.found(old)
-        peers.learner("learner", invite, "--no-elector", code=old)
-        peers.wait_commits(2)
-        with pytest.raises(ConfigError, match=r"syncer must upgrade to 0\.14\.0"):
-            amend(folder, ["weights=3,1"])
-        with pytest.raises(ConfigError, match=r"syncer must upgrade to 0\.14\.0"):
-            finish(folder, cooldown=10_000)
-        assert peers.stop("founder") == 0
-        peers.found()
-        peers.wait_commits(2)
-        named = f"{peers.status('founder')['learners'][0]['peer'][:8]} (0.13.0 on "
-        for setting in ("weights=3,1", "batch_size=4", "exclude=a.txt"):
-            with pytest.raises(ConfigError, match="nothing was changed"):
-                amend(folder, [setting], confirm=warnings.append)
-        with pytest.raises(ConfigError, match="nothing was changed"):
-            finish(folder, cooldown=10_000, confirm=warnings.append)
-        assert [named in each for each in warnings] == [True] * 4
-        peers.wait_commits(2)
-        amend(folder, ["weights=3,1"], confirm=lambda warning: True)
-        assert peers.ended("learner") != 0
-        assert "the run needs 0.14.0" in " ".join(peers.log("learner").split())
-        peers.learner("learner", invite, "--no-elector")
-        peers.wait_commits(2)

@@ -20,7 +20,7 @@ from geo_diloco.tape.writer import SEGMENTS_KEPT
 from tests.support.chats import numbered_chats, published_template, save_chat_model, write_chats
 from tests.support.console import send_console_event
 from tests.support.elected_run import ElectedRun
-from tests.support.releases import REPOSITORY
+from tests.support.forks import REPOSITORY
 from tests.support.systems import CTRL_CLOSE_EVENT
 from tests.support.waiting import LIMIT_S
 

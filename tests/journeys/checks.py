@@ -256,9 +256,8 @@ def report_raises_no_alarm(run, status):
     `test_verdict.py` has a task whose answers can be known.
     """
     report = report_of(RunStatus.model_validate(status))
-    is_served_by_release = run.syncer != "founder" and run.journey.machine.release  # which has no reports
     is_fine_tune = not (run.journey.training.is_from_scratch or run.journey.data.is_script)
-    if run.journey.data.stays_on_site or not is_fine_tune or is_served_by_release:
+    if run.journey.data.stays_on_site or not is_fine_tune:
         assert report is None
         return
     journey = run.journey
@@ -320,9 +319,6 @@ def _script_is_kept(run, status, export):
     else:
         assert stated <= last + 0.001
         assert loss <= last + 0.05
-    depends_on_first_learner = run.syncer != "founder" or len(run.learners) == 1
-    if run.journey.machine.release and depends_on_first_learner:  # a release knows only the chain's last record
-        return
     assert RunStatus.model_validate(status).reported_values["eval_loss"] == pytest.approx(last, abs=0.01)
     if export.facts["final"]:
         assert stated == pytest.approx(loss, abs=0.01)

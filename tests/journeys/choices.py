@@ -5,7 +5,6 @@ from collections.abc import Callable
 from dataclasses import dataclass, field, fields, replace
 
 from tests.journeys import events, task
-from tests.support.releases import RELEASE_060
 
 
 @dataclass(frozen=True, eq=False)
@@ -75,7 +74,6 @@ class Machine(Choice):
 
     join_flags: tuple = ()
     ranks: int = 1
-    release: str | None = None
     streams: bool = False
     has_gpu: bool = False
     """This one applies to all learners."""
@@ -146,7 +144,6 @@ TABLE = {
         Machine("frugal", _FRUGAL, cost=3),
         Machine("ddp", ("--parallel", "ddp"), ranks=2, cost=4),
         Machine("fsdp", ("--parallel", "fsdp"), ranks=2, cost=4),
-        Machine("v060", release=RELEASE_060, cost=8),
     ],
     "training": [
         Training("full", 0.002, has_adapter=False, model_factor_max=1.5),
@@ -234,7 +231,7 @@ PINNED = [
     # Script runs. What the script sets must survive each event, and reach each kind of export.
     "takeover-llama_bf16-default-lora-script-relay-syncer_folder-3",
     "extend-moe_bf16-default-full-script-private-invite-1",
-    "founder_killed-llama_bf16-v060-full-script-open-best-3",
+    "founder_killed-llama_bf16-default-full-script-open-best-3",
     "learner_killed-llama_bf16-default-continued-script-thin-learner_folder-1",
 ]
 """Journeys that every seed has."""
@@ -270,27 +267,27 @@ COMPILED = [
 PAIRED = [
     "learner_killed-llama_bf16-ddp-lora-own_parquet-private-invite-3",
     "learner_killed-gemma3_base-default-full-described-group-syncer_folder-2",
-    "learner_killed-gemma3_base-v060-scratch-own_parquet-open-syncer_folder-1",
+    "learner_killed-gemma3_base-default-scratch-own_parquet-open-syncer_folder-1",
     "learner_killed-qwen3_base_fp16-ddp-full-text-open-learner_folder-2",
     "learner_killed-gpt2_fp32-fsdp-scratch-csv-private-learner_folder-2",
     "learner_killed-moe_bf16-frugal-qlora-own_parquet-relay-invite-3",
     "founder_killed-llama_bf16-fsdp-lora-own_parquet-open-learner_folder-1",
     "founder_killed-qwen3_base_fp16-default-qlora-csv-thin-best-1",
     "founder_killed-qwen3_base_fp16-ddp-continued-described-relay-best-1",
-    "founder_killed-qwen3_base_fp16-v060-scratch-messages-private-invite-2",
+    "founder_killed-qwen3_base_fp16-default-scratch-messages-private-invite-2",
     "founder_killed-gpt2_fp32-frugal-full-messages-relay-best-3",
     "founder_killed-moe_bf16-default-scratch-text-group-syncer_folder-1",
     "takeover-gemma3_base-fsdp-scratch-text-relay-best-3",
     "takeover-qwen3_base_fp16-frugal-full-own_parquet-thin-syncer_folder-3",
     "takeover-gpt2_fp32-ddp-qlora-described-group-syncer_folder-1",
-    "takeover-moe_bf16-v060-continued-csv-private-learner_folder-1",
+    "takeover-moe_bf16-default-continued-csv-private-learner_folder-1",
     "rollback-llama_bf16-frugal-scratch-described-open-learner_folder-3",
     "rollback-gemma3_base-default-qlora-messages-private-best-1",
     "rollback-qwen3_base_fp16-fsdp-continued-messages-group-syncer_folder-3",
-    "rollback-gpt2_fp32-v060-lora-text-thin-invite-1",
+    "rollback-gpt2_fp32-default-lora-text-thin-invite-1",
     "rollback-moe_bf16-ddp-full-csv-relay-best-2",
     "extend-llama_bf16-frugal-lora-csv-group-best-1",
-    "extend-llama_bf16-v060-qlora-text-relay-learner_folder-1",
+    "extend-llama_bf16-default-qlora-text-relay-learner_folder-1",
     "extend-gemma3_base-ddp-scratch-messages-thin-learner_folder-1",
     "extend-qwen3_base_fp16-default-lora-described-private-syncer_folder-2",
     "extend-gpt2_fp32-default-continued-own_parquet-open-invite-1",
@@ -300,7 +297,6 @@ PAIRED = [
 
 REFUSED = {
     "calm-llama_bf16-fsdp-qlora-messages-open-syncer_folder-1": ({"fsdp", "qlora"}, "GD-103"),
-    "calm-llama_bf16-v060-lora-described-open-syncer_folder-1": ({"v060", "described"}, "GD-202"),
 }
 """For each combination that is not supported: a journey that tries it, its values, and the code of the refusal."""
 
@@ -310,18 +306,11 @@ IMPOSSIBLE = [
     {"own_parquet", "best"},
     # An invite exports from the syncer, and a standby that trains leaves as soon as it has completed the run.
     {"takeover", "invite"},
-    # Members delete a finished run, and its owner's command ends with it. 0.6.0 has no groups.
+    # Members delete a finished run, and its owner's command ends with it.
     {"group", "learner_folder"},
     {"group", "invite"},
-    {"group", "v060"},
     # An owner that was away has no snapshots of that time.
     {"group", "takeover", "best"},
-    # The learner of 0.6.0 crashes if LoRA trains the rows of tokens.
-    *(
-        {"v060", model, training}
-        for model in ("gemma3_base", "qwen3_base_fp16")
-        for training in ("lora", "qlora", "continued")
-    ),
 ]
 """Values that no journey has together."""
 

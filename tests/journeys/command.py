@@ -1,4 +1,4 @@
-"""The command line, with the changes that make a journey independent of its host. A release runs this module too.
+"""The command line, with the changes that make a journey independent of its host.
 
 - A learner records its steps, and pauses once it has trained the tokens that the test allows.
 - A learner that compiles is ready only after that, or the others would finish a tiny run without it.
@@ -117,19 +117,14 @@ def name_machine():
 
 
 def hide_hivemind():
-    """A fork has imported it already. Releases need it."""
-    import geo_diloco
-
-    if DHT_VARIABLE not in os.environ and Path(geo_diloco.__file__).parents[1].samefile(Path(__file__).parents[2]):
+    """A fork has imported it already."""
+    if DHT_VARIABLE not in os.environ:
         imported = [name for name in sys.modules if name.startswith("hivemind.")]
         sys.modules.update(dict.fromkeys(["hivemind", *imported]))
 
 
 def _use_recording_learners():
-    try:
-        from geo_diloco.node.processes import process
-    except ImportError:  # a release
-        from geo_diloco.groups import process
+    from geo_diloco.node.processes import process
 
     process.PROGRAM = "tests.journeys.group_learner"
 

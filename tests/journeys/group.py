@@ -42,7 +42,7 @@ class GroupRun(Run):
         own = {"XDG_STATE_HOME": str(self.state_of(name).parent), command.STEPS_VARIABLE: str(self._steps(name))}
         return self._environment | own | {command.GROUP_VARIABLE: "1", "PYTHONPATH": str(REPOSITORY)}
 
-    def begin(self, name, *arguments, variables=None, code=REPOSITORY, module=command, launcher=()):
+    def begin(self, name, *arguments, variables=None, module=command, launcher=()):
         environment = self.variables_of(name) | (variables or {})
         program = self.python, FORK_CHILDREN, "-P", *launcher, "-m", module.__name__
         with self._inside(name):

@@ -4,12 +4,8 @@ import os
 import sys
 from pathlib import Path
 
+from geo_diloco.serving.program import main
 from tests.journeys.command import GPU_VARIABLE, STEPS_VARIABLE, hide_hivemind, limit_training, name_machine
-
-try:
-    from geo_diloco.serving.program import main
-except ImportError:  # a release
-    from geo_diloco.groups.learner import main
 
 if __name__ == "__main__":
     name_machine()

@@ -18,7 +18,6 @@ from tests.support.forks import FORK_CHILDREN, REPOSITORY, start_of
 from tests.support.peers import Peers
 from tests.support.ports import free_port
 from tests.support.prepared import prepared
-from tests.support.releases import released_code
 from tests.support.torchrun import AGENT
 from tests.support.waiting import is_alive
 
@@ -66,10 +65,10 @@ class Run(Peers):
 
     # ---- commands
 
-    def begin(self, name, *arguments, variables=None, code=REPOSITORY, module=command):
+    def begin(self, name, *arguments, variables=None, module=command):
         environment = self._environment | (variables or {})
         has_sidecar = self.journey.midway.needs_standby and name == self.learners[0]
-        options = {"environment": environment, "code": code, "cwd": self.root, "forks_children": has_sidecar}
+        options = {"environment": environment, "cwd": self.root, "forks_children": has_sidecar}
         self.start(name, *arguments, module=module.__name__, **options)
 
     def command(self, *arguments):
@@ -276,7 +275,7 @@ class Run(Peers):
             flags += ["--port", self._standby_port, *(self._relay_flags or ("--announce", "127.0.0.1"))]
         arguments = invite, *flags, *journey.machine.join_flags
         if journey.machine.ranks == 1:
-            self._begin_learner(name, *arguments, variables=variables, code=_code_of(journey.machine.release))
+            self._begin_learner(name, *arguments, variables=variables)
             return
         ranks = f"--nproc-per-node={journey.machine.ranks}", "--master-addr=127.0.0.1", f"--master-port={free_port()}"
         environment = self._environment | variables | {"PYTHONPATH": str(REPOSITORY)}
@@ -289,12 +288,6 @@ class Run(Peers):
             self.begin(name, journey.epochs, journey.learning_rate, *arguments, module=script, **options)
         else:
             self.begin(name, "join", *arguments, **options)
-
-
-def _code_of(release):
-    if release is None:
-        return REPOSITORY
-    return released_code(release)
 
 
 def earlier_adapter(journey, base):

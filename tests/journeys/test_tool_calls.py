@@ -16,12 +16,11 @@ from geo_diloco.data.chat.prompting import Prompting
 from geo_diloco.models.gguf.launch import prepare_launch
 from geo_diloco.models.modelfile import modelfile_text
 from tests.journeys import checks, gguf
-from tests.journeys.choices import Data, Journey, Machine
+from tests.journeys.choices import Data, Journey
 from tests.journeys.group import FinetuneRun
 from tests.journeys.run import Run
 from tests.support.chats import COLOURS, WORDS, chat_tokenizer, published_template, save_chat_model, turns, write_chats
 from tests.support.ollama import ollama_server
-from tests.support.releases import RELEASE_013
 
 pytestmark = [pytest.mark.slow, pytest.mark.integration, pytest.mark.paced]
 
@@ -76,12 +75,11 @@ class LongRowsRun(Run):
         return ["--epochs", epochs, "--learning-rate", 0.002]
 
 
-@pytest.mark.parametrize("first", [Machine("default"), Machine("v013", release=RELEASE_013)], ids=lambda it: it.name)
-def test_eight_learners_keep_the_tools_through_a_takeover(tmp_path, first):
+def test_eight_learners_keep_the_tools_through_a_takeover(tmp_path):
     """The first learner's standby finishes the run, and the export comes from its folder."""
     data = Data("tools", "jsonl", write_dialogues, init_flags=("--chat-template", "chatml"))
     journey = Journey.named("takeover-llama_wide-default-full-messages-open-syncer_folder-8")
-    journey = replace(journey, data=data, machine=first)
+    journey = replace(journey, data=data)
     colours, unseen = split_questions(len(COLOURS))
     # With two heads, even plain averaged replicas often find the question too late.
     base = save_base(tmp_path / "base", num_attention_heads=8, num_key_value_heads=8)

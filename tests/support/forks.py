@@ -6,9 +6,6 @@ network namespace, so waiting, signals and exit statuses work as usual.
 
 `PYTHON` is also a path to the interpreter. A command that a fork cannot reproduce therefore gets a true start: one on
 another system than Linux, one behind a wrapper, or one whose environment would change what the imports do.
-
-A command with another geo_diloco on its path, such as a release, is forked from a second server. That one has imported
-only the libraries, so the fork imports its package by itself.
 """
 
 import atexit
@@ -74,8 +71,8 @@ _CLONE_NEWNET = 0x40000000
 
 _execute_child = getattr(subprocess.Popen, "_execute_child")  # noqa: B009
 _lock = threading.Lock()
-_connections = {}
-"""To the servers, by whether they have imported this checkout's package."""
+_connection = None
+"""To the server."""
 _server = None
 _passes_forking_on = False
 """Whether the peer of a `join` gets forks as its children."""
@@ -95,9 +92,10 @@ def install():
 
 
 def stop():
-    if _connections:
-        while _connections:
-            _connections.popitem()[1].close()
+    global _connection
+    if _connection is not None:
+        _connection.close()
+        _connection = None
         _server.wait()
 
 
@@ -147,10 +145,7 @@ def _request_for(call):
     path = [os.path.join(cwd, each) for each in environment.get("PYTHONPATH", "").split(os.pathsep) if each]
     if "-P" not in options and not environment.get("PYTHONSAFEPATH"):
         path.insert(0, cwd if words[0].startswith("-") else os.path.dirname(os.path.join(cwd, words[0])))
-    if _has_own_code(path, "sitecustomize", "torch", "transformers"):
-        return None
-    has_package = not _has_own_code(path, "geo_diloco")
-    if _server is None and _connections and has_package not in _connections:  # a fork serves only its own kind
+    if _has_own_code(path, "sitecustomize", "torch", "transformers", "geo_diloco"):
         return None
     return {
         "words": words,
@@ -159,7 +154,6 @@ def _request_for(call):
         "path": path,
         "new_session": call.start_new_session,
         "forks_children": FORK_CHILDREN in options or (_passes_forking_on and words[-1] == "supervised"),
-        "has_package": has_package,
     }
 
 
@@ -169,24 +163,22 @@ def _has_own_code(path, *names):
     return any((folder / file).exists() for folder in folders for file in files)
 
 
-def _connect(has_package):
-    global _server
-    if not _connections:
+def _connect():
+    global _connection, _server
+    if _connection is None:
         others = {name: value for name, value in os.environ.items() if not name.startswith(_READ_BY_IMPORTS)}
         others |= _hub_settings
-        _connections[True], with_package = socket.socketpair()
-        _connections[False], without_package = socket.socketpair()
-        with with_package, without_package:
+        _connection, theirs = socket.socketpair()
+        with theirs:
             _server = subprocess.Popen(
-                [_TRUE_PYTHON, "-P", "-c", f"import {__name__} as forks; forks.main({without_package.fileno()})"],
-                stdin=with_package,
+                [_TRUE_PYTHON, "-P", "-c", f"import {__name__} as forks; forks.main()"],
+                stdin=theirs,
                 stdout=subprocess.DEVNULL,
-                pass_fds=[without_package.fileno()],
                 cwd=REPOSITORY,
                 env=others | _import_settings | {"PYTHONPATH": str(REPOSITORY)},
                 start_new_session=True,
             )
-    return _connections[has_package]
+    return _connection
 
 
 def _fork(request, streams):
@@ -197,7 +189,7 @@ def _fork(request, streams):
         file.flush()
         with theirs:
             fds = [theirs.fileno(), file.fileno(), namespace.fileno(), *streams]
-            socket.send_fds(_connect(request["has_package"]), [b"."], fds)
+            socket.send_fds(_connect(), [b"."], fds)
         answer = mine.recv(32)
         assert answer, "the fork server has failed; its error is in the captured output of the first test that used it"
         child = psutil.Process(int(answer))
@@ -216,16 +208,12 @@ def _fork(request, streams):
 # ---- the server
 
 
-def main(without_package):
-    """Serve the connection on the standard input, and fork a server without the package for the other one."""
+def main():
+    """Serve the connection on the standard input."""
     os.environ["PYTORCH_NVML_BASED_CUDA_CHECK"] = "1"  # a fork cannot use CUDA once its parent has
     gc.disable()
     _load_libraries()
-    if os.fork() == 0:
-        os.dup2(without_package, 0)
-    else:
-        _load_package()
-    os.close(without_package)
+    _load_package()
     for finalizer in weakref.finalize._registry:  # at each fork's exit, torch would unregister its operators
         finalizer.atexit = False
     gc.freeze()
@@ -339,12 +327,11 @@ def _become(caller, request_file, namespace, *streams):
     for fd in (caller, request_file, namespace, *streams):
         os.close(fd)
     if request["forks_children"]:
-        _serve_children(request["has_package"])
+        _serve_children()
     sys.path[:0] = request["path"]
     if pacing.VARIABLE in os.environ:
         pacing.install()
-    if request["has_package"]:
-        _fork_the_supervised(passes_forking_on=request["forks_children"])
+    _fork_the_supervised(passes_forking_on=request["forks_children"])
     return request["words"]
 
 
@@ -359,19 +346,21 @@ def _fork_the_supervised(passes_forking_on):
         global _passes_forking_on
         _passes_forking_on = passes_forking_on
         sys.modules.pop("geo_diloco.__main__", None)  # runpy would warn that a test's wrapper has imported it
-        _serve_children(has_package=True)
+        _serve_children()
         return supervise(*arguments, **options)
 
     supervised.supervise = with_forks
 
 
-def _serve_children(has_package):
+def _serve_children():
     """Fork a server for this process, while it has no threads."""
-    while _connections:
-        _connections.popitem()[1].close()
-    _connections[has_package], theirs = socket.socketpair()
+    global _connection
+    if _connection is not None:
+        _connection.close()
+    _connection, theirs = socket.socketpair()
     if os.fork() == 0:
-        _connections.pop(has_package).close()
+        _connection.close()
+        _connection = None
         os.close(_REQUEST_FD)
         for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):  # the command's handlers are not for its forks
             if callable(signal.getsignal(number)):

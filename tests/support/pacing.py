@@ -1,6 +1,6 @@
 """Pace the learners of a test by merges, so that a busy host changes how long a run takes, but not what it trains.
 
-The mark `paced` turns this on for the learners in the test's process and in all its forks, whatever their release.
+The mark `paced` turns this on for the learners in the test's process and in all its forks.
 After each step, a learner is held while either of these is true of a fragment:
 
 - It has trained one sync interval since it adopted the fragment's newest version.
@@ -64,9 +64,7 @@ class Pacer:
         self._learner = learner
         self._port = learner._port
         self._switch = Path(os.environ[VARIABLE])
-        handler = self._port._receive.__self__
-        driver = handler._driver if hasattr(handler, "_driver") else handler._p.driver  # the first release
-        self._machine = driver.core._learner
+        self._machine = self._port._receive.__self__._driver.core._learner
         self._merge_waits_s = deque()
         """How long each step of the last interval waited for a merge."""
         self._step_done = self._port.step_done
@@ -103,13 +101,12 @@ class Pacer:
         self._step_done(step, tokens, step_time_us + wait_us, *more)
 
     def _may_hold(self):
-        """Return False if `step` has something else to wait for or to do. Early releases lack some of these."""
+        """Return False if `step` has something else to wait for or to do."""
         learner = self._learner
-        is_over = learner.finished or getattr(self._port, "is_over", False)
-        is_paused = hasattr(learner, "control") and learner.control.pause_reasons
-        is_at_limit = hasattr(learner, "_is_at_limit") and learner._is_at_limit()
-        must_audit = getattr(self._port, "audit", None) is not None
-        return not (is_over or is_paused or is_at_limit or must_audit)
+        is_over = learner.finished or self._port.is_over
+        is_paused = learner.control.pause_reasons
+        must_audit = self._port.audit is not None
+        return not (is_over or is_paused or learner._is_at_limit() or must_audit)
 
     def _awaits_merge(self, interval):
         late_steps = max(1, int(LATE_SHARE * interval))

@@ -52,7 +52,7 @@ class Peers:
     def start(
         self, name, *arguments, code=REPOSITORY, module="geo_diloco", environment=None, cwd=None, forks_children=False
     ):
-        """Run a module. `code` is the folder whose geo_diloco runs. The test's own modules stay importable."""
+        """Run a module. `code` is a further folder to import from."""
         environment = dict(os.environ if environment is None else environment)
         environment["PYTHONPATH"] = f"{code}{os.pathsep}{REPOSITORY}"
         options = (FORK_CHILDREN, "-P") if forks_children else ("-P",)
@@ -67,20 +67,20 @@ class Peers:
     def last_output(self):
         return "\n".join(f"== {name}\n{self.log(name)[-3000:]}" for name in self._started)
 
-    def found(self, code=REPOSITORY):
+    def found(self):
         """Found `root/run.toml`, or resume the run at its port. Returns the invite."""
         folder = self.root / "founder"
         source = [folder] if folder.exists() else [self.root / "run.toml", "--run-dir", folder]
-        self.start("founder", "start", *source, "--json", "--port", self.port("founder"), code=code)
+        self.start("founder", "start", *source, "--json", "--port", self.port("founder"))
         return self.wait_printed("founder")["invite"]
 
-    def standby(self, name, invite, code=REPOSITORY):
+    def standby(self, name, invite):
         flags = "--no-train", "--announce", "127.0.0.1", "--port", self.port(name), "--run-dir", self.root / name
-        self.start(name, "join", invite, *flags, code=code)
+        self.start(name, "join", invite, *flags)
 
-    def learner(self, name, invite, *flags, code=REPOSITORY):
+    def learner(self, name, invite, *flags):
         usual = "--run-dir", self.root / name, "--threads", 1, "--device", "cpu", "--pace", 100
-        self.start(name, "join", invite, *usual, *flags, code=code)
+        self.start(name, "join", invite, *usual, *flags)
 
     def peer_of(self, name):
         """Return the `psutil.Process` in which a single run's `join` trains or serves, or None between two of them."""

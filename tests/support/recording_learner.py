@@ -8,19 +8,15 @@ from pathlib import Path
 import torch
 
 import geo_diloco
-
-try:
-    from geo_diloco.node.loader.ahead import ReadAhead as Source
-except ImportError:  # a released version
-    from geo_diloco.training.data.streaming import ChunkSource as Source  # a released path
+from geo_diloco.node.loader.ahead import ReadAhead
 
 
 def watch_epochs(num_shares: int, listing: Path) -> dict[bytes, int]:
     """Note the epoch in which each sequence is read. The first learner also lists the whole first epoch."""
     epochs: dict[bytes, int] = {}
-    original = Source.sequences
+    original = ReadAhead.sequences
 
-    def sequences(source: Source, share: int, epoch: int, cursor: int):
+    def sequences(source: ReadAhead, share: int, epoch: int, cursor: int):
         if not listing.exists():
             rows = (row for each in range(num_shares) for row, _ in original(source, each, 0, 0))
             listing.write_bytes(b"".join(bytes(row.tolist()) for row in rows))
@@ -28,7 +24,7 @@ def watch_epochs(num_shares: int, listing: Path) -> dict[bytes, int]:
             epochs[bytes(row.tolist())] = epoch
             yield row, after
 
-    Source.sequences = sequences
+    ReadAhead.sequences = sequences
     return epochs
 
 

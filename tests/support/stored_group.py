@@ -1,4 +1,4 @@
-"""The owner and the member of a stored group, as real processes of any release."""
+"""The owner and the member of a stored group, as real processes."""
 
 import json
 import os
@@ -27,17 +27,17 @@ class StoredGroup(Peers):
             (self.members_run,) = self.run_folders()
             self.members_run.touch()  # a member deletes the files of a run that is a day old
 
-    def begin(self, machine, *arguments, code=REPOSITORY, variables=None, is_held=False):
+    def begin(self, machine, *arguments, variables=None, is_held=False):
         """With `is_held`, the machine's learners train only what `allow` of the fixtures' script lets them."""
-        own = {"XDG_STATE_HOME": str(self.root / machine), "PYTHONPATH": f"{code}{os.pathsep}{REPOSITORY}"}
+        own = {"XDG_STATE_HOME": str(self.root / machine), "PYTHONPATH": str(REPOSITORY)}
         own |= holding_variables(self.root / f"{machine}.steps") if is_held else {}
         environment = os.environ | SETTINGS | own | (variables or {})
         program = self.python, FORK_CHILDREN, "-P", "-m", command.__name__ if is_held else "geo_diloco"
         self.launch(machine, *program, *arguments, environment=environment, cwd=self.root)
 
-    def start_member(self, code=REPOSITORY, **options):
+    def start_member(self, **options):
         invite = self.membership / "group-invite.txt"
-        self.begin("member", "join", invite, "--name", "member", *self._member_flags, code=code, **options)
+        self.begin("member", "join", invite, "--name", "member", *self._member_flags, **options)
 
     def finetune(self, *flags, **options):
         """Run the stored command to its end, and return its output. Other options make it a new run."""

@@ -14,8 +14,6 @@ from geo_diloco.cli.app import app
 from geo_diloco.node.handlers import archive
 from geo_diloco.runtime.storage.archive import SnapshotArchive
 from tests.fixtures.groups import FINETUNE, SETTINGS, STANDBY, STANDBY_FLAGS, allow, founder_folder
-from tests.support.forks import REPOSITORY
-from tests.support.releases import RELEASE_014, released_code
 from tests.support.script_runs import command
 from tests.support.stored_group import TRUSTED, WAITING, StoredGroup
 
@@ -38,14 +36,12 @@ def remedy_in(output, name):
     return shlex.split(re.search(rf"`geo-diloco ({name} [^`]*)`", " ".join(output.split()))[1])
 
 
-@pytest.mark.parametrize("member", [None, RELEASE_014])
-def test_a_run_stays_awaited_until_the_owner_has_every_kept_snapshot(tmp_path, monkeypatch, member):
-    code = REPOSITORY if member is None else released_code(member)
+def test_a_run_stays_awaited_until_the_owner_has_every_kept_snapshot(tmp_path, monkeypatch):
     flags = "--epochs", "1"
     with StoredGroup(tmp_path, TRUSTED) as group:
         be_owner(group, monkeypatch)
         allow(group.root, 0)
-        group.start_member(code, is_held=True)
+        group.start_member(is_held=True)
         group.finetune(*flags, "--detach")
         founder = founder_folder(group.root)
         command("amend", founder, "--set", "keep_every=4000", "--set", "interval_steps=4")
@@ -69,7 +65,7 @@ def test_a_run_stays_awaited_until_the_owner_has_every_kept_snapshot(tmp_path, m
         group.wait(lambda: "waiting for the kept snapshots" in group.log("owner"), "the owner to wait")
         assert group.read(RECORD)["awaited"] == [founder.name]
 
-        group.start_member(code)
+        group.start_member()
         assert group.ended("owner") == 0
         assert marks_in(founder) >= marks
         assert not group.read(RECORD)["awaited"]
@@ -85,8 +81,8 @@ def recreate(group):
     return json.loads(command("group", "create", "lab", "--announce", "127.0.0.1", "--port", port, "--json"))["invite"]
 
 
-def check_is_collected(group, invite, code=REPOSITORY):
-    group.begin("member", "join", invite, "--name", "member", *STANDBY_FLAGS, code=code)
+def check_is_collected(group, invite):
+    group.begin("member", "join", invite, "--name", "member", *STANDBY_FLAGS)
     group.wait(lambda: json.loads(command("group", "members", "--json")), "the member's check-in")
     command("group", "trust", "lab", "member")
     group.finetune()
@@ -110,9 +106,3 @@ def test_a_member_that_a_recreated_group_refuses_keeps_its_model(tmp_path, monke
         expected = load_file(group.root / "expected.safetensors")
         torch.testing.assert_close(load_file(group.root / folder / "model.safetensors"), expected)
         check_is_collected(group, invite)
-
-
-def test_a_released_member_that_joins_a_recreated_group_hands_over_its_model(tmp_path, monkeypatch):
-    with StoredGroup(tmp_path, WAITING) as group:
-        be_owner(group, monkeypatch)
-        check_is_collected(group, recreate(group), released_code(RELEASE_014))

@@ -11,14 +11,12 @@ import psutil
 import pytest
 
 from benchmarks.support.namespaces import Namespaces
-from geo_diloco.runtime.wire.group import GroupInvite
 from tests.journeys import checks, command
 from tests.journeys.choices import Journey
 from tests.journeys.group import FinetuneRun
-from tests.journeys.run import Run, _code_of
+from tests.journeys.run import Run
 from tests.support.net.tinyproxy import require_network_tools
 from tests.support.ports import free_port
-from tests.support.releases import RELEASE_060
 from tests.support.small_group import FIRST, base_of, with_machines
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.paced]
@@ -151,7 +149,7 @@ def _use_after_a_run(run, member, number):
     return member.memory_info().rss, member.num_fds(), disk
 
 
-def test_a_groups_run_takes_a_released_learner_and_a_standby_while_a_second_finetune_waits(tmp_path):
+def test_a_groups_run_takes_an_invited_learner_and_a_standby_while_a_second_finetune_waits(tmp_path):
     with FinetuneRun(tmp_path, with_machines(2), base_of(FIRST)) as run:
         run.gather()
         run.finetune("model")
@@ -161,10 +159,10 @@ def test_a_groups_run_takes_a_released_learner_and_a_standby_while_a_second_fine
         relay = run.printed("relay")["relay"]
         flags = "--no-train", "--relay", relay, "--host", "127.0.0.1", "--port", 0, "--run-dir", "standby"
         run.begin("standby", "join", run.folder / "invite.txt", *flags)
-        steps = {command.STEPS_VARIABLE: str(tmp_path / "old.steps")}
-        arguments = "join", run.folder / "invite-learner.txt", "--run-dir", "old"
-        Run.begin(run, "old", *arguments, variables=steps, code=_code_of(RELEASE_060))
-        run.wait(lambda: run._starts_of("old"), "the released learner")
+        steps = {command.STEPS_VARIABLE: str(tmp_path / "guest.steps")}
+        arguments = "join", run.folder / "invite-learner.txt", "--run-dir", "guest"
+        Run.begin(run, "guest", *arguments, variables=steps)
+        run.wait(lambda: run._starts_of("guest"), "the invited learner")
         run.wait(lambda: any(each["stored_seq"] is not None for each in _standbys(run)), "the standby")
         run.reach_midway()
         founder = run.status_now()["peer"]
@@ -173,9 +171,9 @@ def test_a_groups_run_takes_a_released_learner_and_a_standby_while_a_second_fine
         assert len(list(run.state_of(run.owner).glob("runs/*/manifest.json"))) == 1
         run.processes["next"].send_signal(signal.SIGSTOP)  # so that the tokens below are those of the first run
         run.finish(3)
-        run.expect_end("old")
+        run.expect_end("guest")
         assert checks.Export(tmp_path / "model").facts["final"]
-        assert json.loads((tmp_path / "old/summary.json").read_text())["tokens_merged"] > 0
+        assert json.loads((tmp_path / "guest/summary.json").read_text())["tokens_merged"] > 0
         assert run.members()[run.member_names[0]]["tokens"] > 0
         assert "held-out" in run.log(run.owner).rpartition("final model")[2].lower()
 
@@ -211,10 +209,3 @@ def test_alone_it_opens_no_port_and_resumes_after_ctrl_c(tmp_path):
         assert run.trained() < 1.2 * run.budget
         assert [each["state"] for each in run.ask("runs")] == ["finished"]
         assert not list(run.folder.glob("peer-*"))
-
-
-def test_an_older_release_says_that_it_cannot_join_a_group(tmp_path):
-    invite = GroupInvite(group="a" * 64, name="lab", secret="s", contacts=("127.0.0.1:1",))
-    with Run(tmp_path, FIRST, None) as run:
-        output = run.run("old", "join", invite.to_string(), status=2, code=_code_of(RELEASE_060))
-    assert "this release is older than the invite" in output

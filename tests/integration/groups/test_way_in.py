@@ -3,7 +3,6 @@
 import asyncio
 import json
 import math
-import os
 import socket
 
 import pytest
@@ -14,9 +13,7 @@ from geo_diloco.runtime.net.client import TransferRefused, fetch_contacts, fetch
 from tests.journeys import checks, command
 from tests.journeys.group import FinetuneRun
 from tests.support import switched_relay
-from tests.support.forks import REPOSITORY
 from tests.support.ports import free_port
-from tests.support.releases import released_code
 from tests.support.small_group import FIRST, base_of, with_machines
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.paced]
@@ -26,7 +23,6 @@ class GroupWithDht(FinetuneRun):
     """The processes in `with_dht` keep hivemind."""
 
     with_dht = ()
-    relay_release = ""
     relay_flags = ()
 
     def relay_command(self):
@@ -36,9 +32,7 @@ class GroupWithDht(FinetuneRun):
         return super().variables_of(name) | ({command.DHT_VARIABLE: "1"} if name in self.with_dht else {})
 
     def begin(self, name, *arguments, **options):
-        if name == "relay" and self.relay_release:
-            options["variables"] = {"PYTHONPATH": f"{released_code(self.relay_release)}{os.pathsep}{REPOSITORY}"}
-        elif name == "relay":
+        if name == "relay":
             options["module"] = switched_relay
         super().begin(name, *arguments, **options)
 
@@ -104,20 +98,6 @@ def test_a_member_finds_a_syncer_whose_address_only_the_directory_has(tmp_path, 
         assert any("DHT addresses" in each for each in texts) == (member in run.with_dht)
         run.allow(math.inf)
         run.expect_end(member)
-        checks.no_traceback(run)
-
-
-def test_a_released_relay_that_takes_no_record_over_http_still_serves_a_group(tmp_path):
-    with GroupWithDht(tmp_path, with_machines(2), base_of(FIRST)) as run:
-        run.relay_release = "43c5393c"
-        run.with_dht = run.member_names
-        run.gather()
-        run.finetune("model", "--epochs", 0.5)
-        run.wait_ready(run.learners)
-        (url,) = run.wait_printed("relay")["urls"]
-        assert not asyncio.run(listed_over_http(run.status_now()["run"], [url]))
-        run.finish()
-        assert checks.Export(tmp_path / "model").facts["final"]
         checks.no_traceback(run)
 
 

@@ -8,10 +8,10 @@ import pytest
 
 from benchmarks.support.namespaces import Namespaces
 from geo_diloco.runtime.wire.invite import Invite
+from tests.support.forks import REPOSITORY
 from tests.support.net.gateway_run import GatewayRun
 from tests.support.net.sshd import running, sshd
 from tests.support.net.tinyproxy import require_network_tools
-from tests.support.releases import REPOSITORY
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(900), pytest.mark.slow]
 

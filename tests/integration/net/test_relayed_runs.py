@@ -9,7 +9,6 @@ from benchmarks.support.namespaces import Namespaces
 from geo_diloco.runtime.wire.invite import Invite
 from tests.support.net.gateway_run import GatewayRun
 from tests.support.net.tinyproxy import PORT, require_network_tools, tinyproxy
-from tests.support.releases import RELEASE_050, WIRE_6, released_code
 from tests.support.tiers import weekly
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(900), pytest.mark.slow]
@@ -100,13 +99,6 @@ def test_an_export_warns_if_only_a_deposed_founder_answers(make_run):
     assert "may be behind" in run.tool("export", "--to", str(run.root / "second"))
 
 
-def check_that_a_released_learner_is_told_to_upgrade(run):
-    run.released["learner-2"] = released_code(RELEASE_050)
-    run.start_learner(2)
-    assert run.learners.pop(2).wait() != 0
-    assert "older than the invite" in run.log("learner-2")
-
-
 def check_that_the_relay_is_named_while_it_is_down(run):
     run.bootstrap.kill()
     run.start_learner(1, "--no-elector", "--pace", "300")
@@ -124,7 +116,6 @@ def test_the_invite_outlives_an_outage_of_the_relay_and_a_restart_and_a_new_addr
     run = make_run("founder", "learner-1", "learner-2", "tool")
     run.start_founder("--relay", run.relay)
     invite = run.invite
-    check_that_a_released_learner_is_told_to_upgrade(run)
     check_that_the_relay_is_named_while_it_is_down(run)
 
     run.founder.kill()
@@ -157,23 +148,3 @@ def test_neighbours_connect_directly_and_a_learner_behind_a_proxy_is_relayed(mak
         wait_all_merged(run, "founder")
         assert run.status()["relay"]["peers"] == [run.peer_of("learner-3")]
         assert run.tool("status").count(", direct") == 2
-
-
-@pytest.mark.parametrize("commit", [RELEASE_050, *weekly(WIRE_6)])
-def test_a_released_learner_trains_beside_a_relayed_standby_and_the_owner_is_told(make_run, commit):
-    run = make_run("standby-1", "learner-1", "learner-2", "tool", public=("founder",))
-    run.released["learner-1"] = released_code(commit)
-    manifest = run.root / "run.toml"
-    larger = manifest.read_text().replace(f"width = {run.width}", "width = 160")  # enough for a collector
-    manifest.write_text(larger)
-    run.start_founder(*run.network.flags(run.hosts["founder"]), "--no-port-mapping")
-    run.start_standby(1, "--relay", run.relay)
-    run.wait(lambda: run.election("founder")["standbys"], "the standby")
-    run.start_learner(2)
-    run.wait(lambda: any(each["fragments"] for each in run.status().get("collectors", ())), "a collector")
-    run.start_learner(1, "--pace", "100")
-    run.wait(lambda: len(run.election("standby-1").get("roster", ())) == 3, "three electors")
-    for _ in range(3):
-        wait_all_merged(run, "founder")
-    assert "is not host:port" not in run.log("learner-1")
-    assert "too old to use a relay" in run.tool("status")

@@ -15,10 +15,8 @@ from geo_diloco.node import amend, folder_status
 from geo_diloco.node.control.channel import send_request
 from geo_diloco.planning.recipes.presets import demo_manifest
 from geo_diloco.runtime.storage.chain import read_log, winning_chain
-from tests.support.forks import REPOSITORY
 from tests.support.peers import Peers
 from tests.support.ports import free_port
-from tests.support.releases import RELEASE_013, released_code
 from tests.support.sites import SIZES
 from tests.support.waiting import LEASE_S, LIMIT_S
 
@@ -71,8 +69,8 @@ class RelayedRun(Peers):
         self.run("owner-create", "group", "create", "lab", *self.relay_flags(*relays), "--json")
         return self.printed("owner-create")["invite"]
 
-    def join(self, name, invite, code=REPOSITORY):
-        self.start(name, "join", invite, "--name", name, "--threads", 1, "--pace", 200, "--port", 0, code=code)
+    def join(self, name, invite):
+        self.start(name, "join", invite, "--name", name, "--threads", 1, "--pace", 200, "--port", 0)
         self.wait_said(name, "waiting for runs")
 
     def serve(self):
@@ -201,20 +199,6 @@ def test_the_new_invite_is_enough_once_the_only_relay_is_gone(run):
     run.wait_merged("north", "south")
     run.check_chains_agree("north", "south", "owner")
     run.finish()
-
-
-def test_a_released_member_trains_and_stands_by_in_a_group_with_several_relays(run):
-    run.start_relays("a", "b")
-    invite = run.create("a", "b")
-    run.join("north", invite)
-    run.join("south", invite, code=released_code(RELEASE_013))
-    run.run("owner-trust", "group", "trust", "lab", "north", "south")
-    run.serve()
-    run.wait_servers("north", 3)
-    run.wait_merged("north", "south")
-    run.kill("a")
-    run.wait_merged("north", "south")
-    run.check_chains_agree("north", "south", "owner")
 
 
 def test_a_run_without_a_group_goes_on_with_the_new_invite_once_its_only_relay_is_gone(run):

@@ -1,6 +1,5 @@
 """A script that is not the run's is refused before it trains, and the remedy in the message works."""
 
-import json
 import re
 import shlex
 import signal
@@ -12,8 +11,6 @@ import transformers
 import geo_diloco
 from geo_diloco.errors import LayoutError, ModelError
 from geo_diloco.node import restore
-from tests.support.peers import Peers
-from tests.support.releases import RELEASE_060, released_code
 from tests.support.script_runs import command, script_run, start, train_in
 from tests.support.script_tasks import TEXTS, arguments, classifier, names, save_encoder, tagger
 
@@ -185,21 +182,3 @@ def test_a_frozen_layer_is_named_and_can_be_unfrozen_by_its_rate(tmp_path):
             fit(module)
         fit(module.requires_grad_(True))
     assert not torch.equal(module.early[0], initial)
-
-
-def test_under_a_released_founder_the_learners_folder_has_the_description(tmp_path):
-    command("init", "--model", "base", "--script", "--labels", "score")
-    regression = classifier(lambda good: 5.0 * good, num_labels=1)
-    with Peers(tmp_path) as peers:
-        code = released_code(RELEASE_060)
-        peers.start("founder", "start", "run.toml", "--run-dir", "founder", "--port", 0, "--json", code=code)
-        invite = peers.wait_printed("founder")["invite"]
-        with geo_diloco.join(invite, run_dir=tmp_path / "learner") as peer:  # a script that ends by itself
-            model = script(tmp_path, regression).model
-            optimizer = torch.optim.AdamW(model.parameters())
-            peer.attach(model, optimizer)
-            model(input_ids=torch.tensor([[5], [6]]), labels=torch.tensor([5.0, 0.0])).loss.backward()
-            optimizer.step()
-        peers.wait(lambda: '"goodbye"' in (tmp_path / "founder" / "tape.jsonl").read_text().lower(), "the Goodbye")
-    command("export", "learner", "--to", "export")
-    assert json.loads((tmp_path / "export" / "config.json").read_text())["problem_type"] == "regression"

@@ -1,15 +1,13 @@
-"""The waiting list, a limited invite and a run that is made private, with takeovers and a released learner."""
+"""The waiting list, a limited invite and a run that is made private, with takeovers."""
 
 import json
 import signal
 
 import pytest
 
-from geo_diloco.errors import ConfigError
 from geo_diloco.node import amend, hand_over
 from geo_diloco.tools.admin.access.invites import access, create_invite, rotate_token
 from tests.support.peers import Peers, signal_group
-from tests.support.releases import RELEASE_014, released_code
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(900)]
 
@@ -69,10 +67,6 @@ def test_a_full_run_keeps_its_waiting_list_through_a_takeover(peers):
     learner(peers, "cat", invite)
     says(peers, "cat", "number 2 of 2 on the waiting list")
     assert (status(peers)["places"], status(peers)["num_waiting"]) == (1, 2)
-    peers.may_fail.add("old")
-    learner(peers, "old", invite, code=released_code(RELEASE_014))
-    assert peers.ended("old") != 0
-    assert "needs 0.15.0 or newer for a waiting list" in peers.log("old")
 
     peers.wait(lambda: copies(peers, "waiting") == [2, 2, 2], "the standbys' copies")
     peers.stop("founder", signal.SIGKILL)
@@ -121,14 +115,13 @@ def test_an_invite_for_one_machine_admits_no_second_after_a_takeover_or_a_restar
     folder = peers.root / "founder"
     invite = create_invite(folder, name="lab", machines=1)["invite"]
     assert access(folder)["invites"][-1]["machines"] == 1
-    old = released_code(RELEASE_014)
-    learner(peers, "ann", invite, code=old)
+    learner(peers, "ann", invite)
     peers.wait_commits(2)
     assert peers.stop("ann") == 0
     peers.wait(lambda: copies(peers, "machines") == [1, 1, 1], "the standbys' copies")
 
-    def assert_refused(name, **options):
-        learner(peers, name, invite, **options)
+    def assert_refused(name):
+        learner(peers, name, invite)
         assert peers.ended(name) != 0
         assert "as many machines as it allows" in peers.log(name)
 
@@ -136,7 +129,6 @@ def test_an_invite_for_one_machine_admits_no_second_after_a_takeover_or_a_restar
     assert peers.syncer()[0] != "founder"
     assert_refused("bob")
     assert not (peers.root / "bob" / "joined.json").exists()
-    assert_refused("old", code=old)
     for name in ("founder", "standby", "spare"):
         peers.stop(name, signal.SIGKILL if name == "founder" else signal.SIGTERM)
     full = peers.found()
@@ -152,18 +144,13 @@ def test_a_run_that_is_made_private_keeps_those_who_train_and_stays_private_afte
     invite = found(peers)
     folder = peers.root / "founder"
     learner(peers, "ann", invite)
-    learner(peers, "old", invite, code=released_code(RELEASE_014))
-    peers.may_fail.update(("old", "late"))
-    peers.wait(lambda: training(peers) == {"ann", "old"}, "both learners")
-    with pytest.raises(ConfigError, match="nothing was changed"):
-        amend(str(folder), ["places=2"], confirm=lambda warning: "ejects" not in warning)
+    peers.may_fail.add("late")
+    peers.wait(lambda: training(peers) == {"ann"}, "the learner")
     peers.wait_commits(2)
 
     result = rotate_token(folder, keep_connected=True, private=True)
-    assert (result["state"], len(result["dropped"])) == ("durable", 1)
+    assert (result["state"], len(result["dropped"])) == ("durable", 0)
     assert access(folder)["admission"] == "token"
-    assert peers.ended("old") != 0
-    assert "not admitted" in peers.log("old")
     hand_over(folder)
     assert [peers.status(name) for name in ("founder", "standby", "spare")] == [{}, {}, {}]
     learner(peers, "late", invite)

@@ -1,7 +1,6 @@
 """A run whose peers each have their own network namespace."""
 
 import json
-import os
 
 import pytest
 
@@ -10,7 +9,6 @@ from geo_diloco.protocol.messages import Commit
 from geo_diloco.runtime.wire.identity import Identity
 from tests.support.elected_run import SmallRun
 from tests.support.forks import FORK_CHILDREN, PYTHON
-from tests.support.releases import REPOSITORY
 
 
 class GatewayRun(SmallRun):
@@ -21,8 +19,6 @@ class GatewayRun(SmallRun):
         self.network = network
         self.hosts = hosts
         self.proxies = {}
-        self.released = {}
-        """The folders with the code of the peers that run a release."""
 
     def program(self, name):
         """`doctor` checks the machine in a child process."""
@@ -33,9 +29,6 @@ class GatewayRun(SmallRun):
         with self.network.inside(host), pytest.MonkeyPatch.context() as patch:
             patch.setenv("XDG_STATE_HOME", str(self.root / f"state-{host}"))
             patch.setenv("http_proxy", self.proxies.get(host, ""))
-            if name in self.released:
-                patch.setenv("PYTHONPATH", f"{self.released[name]}{os.pathsep}{REPOSITORY}")
-                patch.setenv("PYTHONSAFEPATH", "1")
             return super()._start(name, *arguments)
 
     def start_bootstrap(self, *flags):

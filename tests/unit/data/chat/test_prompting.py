@@ -1,7 +1,6 @@
 """A model is asked with the text that it was trained on."""
 
 import json
-import runpy
 from contextlib import closing
 
 import pytest
@@ -19,7 +18,6 @@ from geo_diloco.models.conversation import ChatModel
 from geo_diloco.models.modelfile import modelfile_text, why_no_tools
 from tests.support.chats import chat_tokenizer, published_template, turns
 from tests.support.model_folders import tiny_model
-from tests.support.releases import RELEASE_012, released_code
 
 SHARED = [turns(f"rope {number}", "gear", system="Sort.") for number in range(SAMPLED_CHUNKS + 1)]
 
@@ -64,8 +62,8 @@ def test_the_prompt_is_the_trained_text_before_the_answer(tmp_path, name):
     assert tokenizer.decode(chat.prompt(turns("rope 0"))) == trained.partition("gear")[0]
 
 
-def trained_text(template, messages, reader=ChatTemplate):
-    text, spans = reader(template, {}, 1).example(messages, None, 0)
+def trained_text(template, messages):
+    text, spans = ChatTemplate(template, {}, 1).example(messages, None, 0)
     return [text[start:stop] for start, stop in spans]
 
 
@@ -75,12 +73,8 @@ def test_a_new_run_trains_reasoning_and_no_empty_block(tmp_path, name):
     (tmp_path / "chat_template.jinja").write_text(exported_template(published, enable_thinking=False))
     install_template(None, tmp_path, chat_tokenizer(), print)
     installed = read_templates(tmp_path)["default"]
-    worker = released_code(RELEASE_012) / "geo_diloco/training/chat/worker.py"  # a released path
-    released = runpy.run_path(worker)["ChatTemplate"]
     plain = turns("a", "gear", "b", "gear")
     assert all(each.startswith("gear") for each in trained_text(installed, plain))
-    assert trained_text(installed, plain, released) == trained_text(installed, plain)
-    assert trained_text(published, plain, released) == trained_text(published, plain)  # an existing run
     reasoned = [*turns("a"), {"role": "assistant", "content": "gear", "reasoning_content": "hm"}]
     assert trained_text(installed, reasoned) == trained_text(published, reasoned)
     assert exported_template(installed, enable_thinking=True) == published

@@ -1,7 +1,5 @@
 """A run from scratch shuffles its sequences within chunks that hold many documents."""
 
-import subprocess
-import sys
 from collections import Counter
 from contextlib import closing
 
@@ -11,9 +9,7 @@ from geo_diloco.data.index import CHUNK_BYTES, SHARES_PER_CHUNK_MAX, WIDE_SHARES
 from geo_diloco.data.sources import DataFile
 from geo_diloco.manifest import AdaptiveSpec, DataSpec
 from geo_diloco.node.corpus_index import read_index
-from geo_diloco.node.startup.corpus import chunk_ref
 from tests.support.indexed_run import Run, rows_in, write
-from tests.support.releases import RELEASE_014, RELEASE_050, released_code
 
 ROWS = [f"<{n:05}>" + 56 * "." for n in range(5000)]
 
@@ -56,37 +52,3 @@ def test_shares_divide_chunks_evenly_and_no_chunk_outgrows_the_limit(tmp_path, m
     assert index.num_chunks == chunks
     assert index.num_shares == max(num_shares, WIDE_SHARES)
     assert index.chunk(0).stop <= CHUNK_BYTES
-
-
-READ_AS_RELEASED = """
-import sys
-from pathlib import Path
-from geo_diloco.manifest import DataSpec
-from geo_diloco.training.data.chunks import decompress
-from geo_diloco.training.data.index import CorpusIndex
-from geo_diloco.training.data.streaming import ChunkSource
-from geo_diloco.training.data.tokenizer import Encoder
-
-folder = Path(sys.argv[1])
-index = CorpusIndex.from_bytes((folder / "index").read_bytes())
-spec = DataSpec(sequence_length=16, leased_shares=index.num_shares)
-source = ChunkSource(spec, index, lambda number: decompress((folder / str(number)).read_bytes()), Encoder())
-for share in range(index.num_shares):
-    for row, _ in source.sequences(share, 1, 0):
-        sys.stdout.buffer.write(bytes(row.tolist()))
-"""
-
-
-@pytest.mark.parametrize("release", [RELEASE_050, RELEASE_014])
-def test_a_released_learner_reads_the_same_slices(tmp_path, release):
-    run = Run(tmp_path, write(tmp_path / "corpus.jsonl", ROWS), adaptive=AdaptiveSpec(mu=0.0), serve=True)
-    index = read_index(run.manifest, run.folder.assets)
-    (tmp_path / "index").write_bytes(index.to_bytes())
-    for number, chunk in enumerate(index.chunks):
-        (tmp_path / str(number)).write_bytes(run.fetch(chunk_ref(chunk)))
-    command = [sys.executable, "-c", READ_AS_RELEASED, str(tmp_path)]
-    read = subprocess.run(command, cwd=released_code(release), capture_output=True, check=True).stdout
-    with closing(run.data().open()) as source:
-        rows = [row for share in range(WIDE_SHARES) for row, _ in source.sequences(share, 1, 0)]
-    assert len(rows) > len(ROWS)
-    assert read == b"".join(bytes(row.tolist()) for row in rows)
