@@ -14,12 +14,14 @@ from geo_diloco.common.retry import Backoff, cancel_all
 from geo_diloco.config.peer import other_disk_remedy
 from geo_diloco.errors import DiskShortageError, TransferError
 from geo_diloco.manifest import Asset
+from geo_diloco.node.search import first_answer, try_peer
 from geo_diloco.protocol.messages import BlobRef
 from geo_diloco.runtime.net.client import is_published
 from geo_diloco.runtime.storage.assets import AssetStore, ref_of
 from geo_diloco.runtime.storage.store import BlobStore
 from geo_diloco.runtime.transfer.context import TransferContext
 from geo_diloco.runtime.transfer.fetch import Source, SourcesExhaustedError, fetch_blob
+from geo_diloco.runtime.transfer.published import OFFER_S, ask_where
 
 PARALLEL_DOWNLOADS = 8
 FALLBACK_S = 2.0
@@ -56,7 +58,7 @@ class Downloader:
         self._transfers, self._log, self._find_mirrors = transfers, log, find_mirrors
         self._mirrors = [first]
         self._found_at = -math.inf if is_published(transfers.session) else time.monotonic()
-        """Only the syncer publishes, and a lookup puts it first."""
+        """A run that publishes needs a lookup at once, since `first` may not be the server that does."""
         self._refreshing = asyncio.Lock()
         self._is_waiting = False
 
@@ -109,7 +111,7 @@ class Downloader:
         backoff = Backoff()
         async with self._refreshing:
             if time.monotonic() - self._found_at > MIRRORS_REFRESH_S:
-                await self._refresh()
+                await self._refresh(ref)
         while True:
             ordered = self._transfers.routes.ordered(self._mirrors)
             sources = [Source(url, delay_s=i * FALLBACK_S, has_all=True) for i, url in enumerate(ordered)]
@@ -120,7 +122,7 @@ class Downloader:
                 self._is_waiting = False
                 return
             except TransferError as error:
-                if not await self._refresh():
+                if not await self._refresh(ref):
                     self._log_wait(what, error)
                     await backoff.wait()
 
@@ -133,8 +135,20 @@ class Downloader:
         self._is_waiting = True
         self._log.note("download", f"{waiting}: {error}", level=level, cause=error, brief=brief)
 
-    async def _refresh(self) -> bool:
+    async def _refresh(self, ref: BlobRef) -> bool:
         """Look up the mirrors again, and return whether there is a new one."""
         self._found_at, known = time.monotonic(), set(self._mirrors)
-        self._mirrors = await self._find_mirrors()
+        self._mirrors = await self._publisher_first(await self._find_mirrors(), ref)
         return not known.issuperset(self._mirrors)
+
+    async def _publisher_first(self, mirrors: list[str], ref: BlobRef) -> list[str]:
+        """Only the syncer publishes, and the contacts do not say which mirror that is."""
+        if len(mirrors) < 2 or not is_published(self._transfers.session):
+            return mirrors
+
+        async def if_publishing(url: str) -> str | None:
+            offer = await try_peer(ask_where(self._transfers, url, ref), OFFER_S)
+            return None if offer is None else url
+
+        publisher = await first_answer(mirrors, if_publishing)
+        return sorted(mirrors, key=lambda url: url != publisher)

@@ -94,6 +94,17 @@ async def fetch_published(
     return True
 
 
+async def ask_where(transfers: TransferContext, server_url: str, ref: BlobRef, query: str = "") -> bytes:
+    """Return the server's offer, which is empty while it uploads the blob. It refuses unless it publishes."""
+    url = f"{server_url}/v1/published/{ref.digest}{query}"
+    bytes_max = OFFER_HEAD_BYTES_MAX + num_pieces(ref.size) * PIECE_DIGEST_BYTES
+    async with translate_http_errors(url), Deadline(OFFER_S) as deadline, transfers.session.get(url) as answer:
+        await raise_for_status(answer)
+        body = await read_bounded(answer, bytes_max, deadline)
+    transfers.counters.control_in += len(body)
+    return body
+
+
 class _PublishedDownload:
     def __init__(
         self, transfers: TransferContext, server_url: str, ref: BlobRef, store: BlobStore, progress: TransferProgress
@@ -141,24 +152,13 @@ class _PublishedDownload:
         give_up_at = monotonic() + BUSY_S
         while True:
             try:
-                if body := await self._ask(query):
+                if body := await ask_where(self._transfers, self._server_url, self._ref, query):
                     return PublishedBlob.from_bytes(body)
                 await asyncio.sleep(0.1)
             except BusyError as exc:
                 if monotonic() > give_up_at:
                     raise
                 await asyncio.sleep(exc.wait_s)
-
-    async def _ask(self, query: str) -> bytes:
-        """Return the server's answer, which is empty while it is uploading the blob."""
-        transfers = self._transfers
-        url = f"{self._server_url}/v1/published/{self._ref.digest}{query}"
-        bytes_max = OFFER_HEAD_BYTES_MAX + num_pieces(self._ref.size) * PIECE_DIGEST_BYTES
-        async with translate_http_errors(url), Deadline(OFFER_S) as deadline, transfers.session.get(url) as answer:
-            await raise_for_status(answer)
-            body = await read_bounded(answer, bytes_max, deadline)
-        transfers.counters.control_in += len(body)
-        return body
 
     async def _fetch_part(self, offer: PublishedBlob, pieces: range, query: str) -> None:
         """Download consecutive pieces of one part. Each is verified before it is stored."""

@@ -90,12 +90,14 @@ def test_a_public_run_outlives_its_bucket_a_damaged_file_and_its_founder(tmp_pat
         run.wait(lambda: len(run.downloads()) > len(set(run.downloads())) + 10, "files that both have downloaded")
         assert run.downloads("files")
 
+        # Everybody needs the file that was downloaded first, whereas learners read different chunks of the corpus.
+        needed = f"public{run.downloads('files')[0]}"
         damaged = bucket.sizes("public/run/files")
         for path, size in damaged.items():
             bucket.write(path, bytes(size))
         run.learner("bob", invite, "--name", "bob")
         run.wait_trained("bob")
-        assert any(bucket.client().open_input_file(path).read() != bytes(size) for path, size in damaged.items())
+        assert bucket.client().open_input_file(needed).read() != bytes(damaged[needed])
 
         bucket.kill()
         run.wait(lambda: run.status("founder").get("publishing", {}).get("problem"), "the founder to notice")

@@ -4,6 +4,7 @@ import asyncio
 import tempfile
 from contextlib import asynccontextmanager
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from aiohttp import web
@@ -12,6 +13,7 @@ from geo_diloco.errors import TransferError
 from geo_diloco.node.publishing import blobs as blobs_module
 from geo_diloco.node.publishing.blobs import PublishedBlobs
 from geo_diloco.node.publishing.location import PublicLocation
+from geo_diloco.node.startup.assets import Downloader
 from geo_diloco.runtime.net.client import read_small
 from geo_diloco.runtime.net.web import WebClient
 from geo_diloco.runtime.storage.pieces import PART_BYTES, PIECE_BYTES
@@ -123,6 +125,26 @@ async def test_each_blob_is_uploaded_once_for_any_number_of_peers(run):
     digest = run.server.store.put(SMALL).digest
     assert (run.folder / "state" / f"{digest}.0").read_bytes() == SMALL
     assert not any("Authorization" in each.headers for each in run.requests)
+
+
+@scenario()
+async def test_a_newcomer_finds_the_publisher_behind_a_standby(run):
+    ref = run.server.store.put(SMALL)
+    store = BlobStore(run.folder.with_name("newcomer"))
+    transfers = make_transfer_context()
+    async with served(BlobStore(run.folder.with_name("standby"))) as standby:
+        standby.store.put(SMALL)
+
+        async def find_mirrors():
+            return [standby.url, run.server.url]
+
+        try:
+            await read_small(transfers.session, f"{run.server.url}/v1/layout")
+            await Downloader(transfers, Mock(), standby.url, find_mirrors).fetch(ref, store, "the run's files")
+        finally:
+            await transfers.close()
+    assert store.get(ref) == SMALL
+    assert (len(run.requests), run.sent_directly, standby.server.counters.blob_out) == (1, 0, 0)
 
 
 @scenario(is_private=True)
