@@ -30,6 +30,48 @@ def schedule_factor(progress: float, inner: InnerSpec, cooldown_at: float | None
     return inner.final_share + (1.0 - inner.final_share) * left
 
 
+class OwnProgress:
+    """The run's progress as one learner extends it, since merges lag by an interval and stop in an outage."""
+
+    def __init__(self, merged: float) -> None:
+        self._merged = merged
+        self._value = merged
+
+    def at(self, merged: float) -> float:
+        """Return the progress. It goes back only if the merged progress does, as after an extension."""
+        self._value = merged if merged < self._merged else max(merged, self._value)
+        self._merged = merged
+        return self._value
+
+    def add(self, part_of_run: float) -> None:
+        self._value = min(1.0, self._value + part_of_run)
+
+    def spread(self, trained: float, left: float) -> None:
+        """Count `trained` of the tokens that were `left` before the learner's limit, where progress reaches 1."""
+        if left > 0:
+            self.add((1 - self._value) * min(1.0, trained / left))
+
+
+class CooldownClock:
+    """Paces a cooldown by the learner's own tokens, so that its rate reaches 0 at its limit whatever is merged."""
+
+    def __init__(self) -> None:
+        self._own: OwnProgress | None = None
+        self._tokens = 0
+
+    def progress(self, merged: float, cooldown_at: float | None, tokens: int, limit: int | None) -> float:
+        """Return the progress that sets the rate, after the learner has trained `tokens` in all."""
+        if cooldown_at is None:
+            self._own = None
+            return merged
+        if self._own is None:
+            self._own = OwnProgress(max(merged, cooldown_at))
+        elif limit is not None:
+            self._own.spread(max(0, tokens - self._tokens), limit - self._tokens)
+        self._tokens = tokens
+        return self._own.at(max(merged, cooldown_at))
+
+
 class LearningRates:
     """Sets each group's rate to its initial rate times a factor, until a scheduler or the script sets that rate."""
 

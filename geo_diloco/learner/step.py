@@ -45,7 +45,7 @@ from geo_diloco.learner.port import (
     SampleOrder,
 )
 from geo_diloco.learner.replica import Replica
-from geo_diloco.learner.schedule import schedule_factor
+from geo_diloco.learner.schedule import CooldownClock, schedule_factor
 from geo_diloco.learner.state.buffers import FixedBufferWatch
 from geo_diloco.learner.step_size import StepSizer
 from geo_diloco.learner.training_state import LoadFragment, Optimizers, TrainingState
@@ -196,6 +196,7 @@ class Learner:
         self._sync = _adoption_settings(setup.manifest)
         self._executor = OrderExecutor(self.replica, port, self._sync, self._counts, self._recover, setup.background)
         self._warm_from: int | None = self.num_steps
+        self._cooldown = CooldownClock()
         self._load(setup)
         if sets_learning_rate:
             self.state.start_schedule(self._rate_factor())
@@ -831,6 +832,7 @@ class Learner:
             self._extensions, self._warm_from = amended.extensions, self.num_steps
         follows_own = inner.schedule_by == "own" and budget > 0 and amended.cooldown_at is None
         progress = self.num_tokens / budget if follows_own else self._port.progress
+        progress = self._cooldown.progress(progress, amended.cooldown_at, self.num_tokens, self._token_limit)
         factor = schedule_factor(progress, inner, amended.cooldown_at)
         if amended.learning_rate is not None:
             factor *= amended.learning_rate / inner.learning_rate

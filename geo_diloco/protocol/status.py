@@ -125,6 +125,7 @@ class LearnerStatus:
     """The time since it last connected, or reported a new step or activity."""
     learning_rate: float | None = None
     gradient_norm: float | None = None
+    tokens_unmerged: int = 0
 
     @classmethod
     def absent(cls, peer: PeerId, idle_ms: int) -> LearnerStatus:

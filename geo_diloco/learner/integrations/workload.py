@@ -12,6 +12,7 @@ import torch
 from geo_diloco.common.description import Description
 from geo_diloco.learner.integrations.fingerprint import describe_data
 from geo_diloco.learner.integrations.rows import TakeRows
+from geo_diloco.learner.schedule import OwnProgress
 from geo_diloco.learner.step import Learner
 from geo_diloco.manifest import ScriptSpec
 
@@ -46,8 +47,7 @@ class SharedWorkload:
         own_samples = _nearest(steps * step_samples)
         self._budget = script.epochs * rows or float(steps * step_samples)
         self._milestones = max(MILESTONES_MIN, self._budget // rows if rows else 0)
-        self._merged = learner.progress
-        self._progress = learner.progress
+        self._progress = OwnProgress(learner.progress)
         self._milestone = int(self.progress * self._milestones)
         self._declared = {"rows": rows, "samples": own_samples}
         torch.seed()  # with the script's seed, all learners would sample and drop out alike
@@ -61,20 +61,15 @@ class SharedWorkload:
 
     @property
     def progress(self) -> float:
-        """The completed fraction of the run. It goes back only if the run's own does, as after an extension."""
-        merged = self._learner.progress
-        self._progress = merged if merged < self._merged else max(merged, self._progress)
-        self._merged = merged
-        return self._progress
+        return self._progress.at(self._learner.progress)
 
     def count_step(self) -> None:
-        """Merges lag by an interval, so spread the rest of the run over the steps that this learner has left."""
         limit = self._learner._token_limit
-        progress = self.progress
-        if limit is None:
-            self._progress = min(1.0, progress + float(self._step_samples / self._budget)) if self._budget else progress
-        elif (left := limit - self._learner.num_tokens - self._pending) > 0:
-            self._progress = progress + (1 - progress) * min(1.0, float(self._step_samples / left))
+        self._progress.at(self._learner.progress)
+        if limit is not None:
+            self._progress.spread(float(self._step_samples), float(limit - self._learner.num_tokens - self._pending))
+        elif self._budget:
+            self._progress.add(float(self._step_samples / self._budget))
         self._pending += self._step_samples
 
     def take_samples(self) -> int:

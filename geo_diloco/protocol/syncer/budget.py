@@ -85,15 +85,20 @@ def divide(
     return limits
 
 
+def schedules_end_at_limits(rules: RunRules) -> bool:
+    """Return whether each learner spreads its schedule up to its limit, as in a script run or a cooldown."""
+    return rules.script is not None or rules.cooldown.cooldown_from > 0
+
+
 def within_leads(
     limits: dict[PeerId, int], learners: Sequence[Member], cadence: Cadence, rules: RunRules
 ) -> dict[PeerId, int]:
     """Lower each limit to the end of the learner's lead.
 
-    One learner loses nothing by training alone. A script spreads its schedule up to its limit, which must be the end.
+    One learner loses nothing by training alone. A limit at which a schedule ends must be the end of the learner's part.
     """
     rates = {member.peer: cadence.rate(member.pace) for member in learners if member.step_time_us > 0}
-    if len(rates) < 2 or rules.script is not None or not rules.policies.bounds_lead:
+    if len(rates) < 2 or schedules_end_at_limits(rules) or not rules.policies.bounds_lead:
         return limits
     interval_ms = rules.sync.interval_steps * (cadence.step_us or 0) // 1000
     shortest_ms = max(interval_ms, LEAD_REPORTS * progress_every_ms(learners=len(learners)))

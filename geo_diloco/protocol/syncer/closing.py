@@ -24,6 +24,7 @@ from geo_diloco.protocol.status import MissingWork
 from geo_diloco.protocol.syncer.budget import (
     divide,
     merged_unreported_tokens,
+    schedules_end_at_limits,
     trained_tokens,
     unmerged_tokens,
     within_leads,
@@ -241,21 +242,17 @@ class Closing:
         return self._closes_early and rules.stop.tokens > 0 and len(learners) >= rules.sync.quorum
 
     def _remaining_tokens(self, expected: list[Member]) -> int:
-        """A learner's rate follows the merged tokens, so in a cooldown it trains on until those reach the budget."""
-        rules = self._rounds.rules
-        if rules.cooldown.cooldown_from:
-            return rules.stop.tokens
         reporting = [member for member in expected if member.obeys_limits]
-        return rules.stop.tokens - trained_tokens(self._ledger, self._inbox, reporting)
+        return self._rounds.rules.stop.tokens - trained_tokens(self._ledger, self._inbox, reporting)
 
     def _tokens_to_divide(self, reporting: list[Member]) -> int:
         """Limits count from the learners' reports, so work that was merged ahead of those is still part of them.
 
-        A limit that is too low is raised once it is reached, but by then a script has hurried its schedule.
+        A limit that is too low is raised once it is reached, but by then the learner has hurried its schedule.
         """
         rules = self._rounds.rules
         remaining = self._remaining_tokens(reporting)
-        if remaining <= 0 or rules.script is None or not rules.policies.steadies_script_limits:
+        if remaining <= 0 or not schedules_end_at_limits(rules) or not rules.policies.steadies_script_limits:
             return remaining
         return remaining + sum(merged_unreported_tokens(member, self._ledger.num_elements) for member in reporting)
 

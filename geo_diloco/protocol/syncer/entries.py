@@ -162,18 +162,22 @@ class AmendmentQueue:
             return Why.AMENDMENT_PENDING(order.number)
         return why_not_changes(order.changes) or why_not_data(order.changes, self.rules, ledger.amended)
 
-    def draft(self, asked: AmendmentAsked) -> EntryFactory:
-        """Return the factory of the entry for an amendment that has passed `why_not`."""
+    def draft(self, asked: AmendmentAsked, unmerged: Callable[[], int]) -> EntryFactory:
+        """Return the factory of an entry that has passed `why_not`. `unmerged` counts the learners' unmerged tokens."""
         self._pending, changes = asked, asked.order.changes
 
         def make(header: EntryHeader) -> Entry:
             stop = rules_after(self.rules, changes).stop
+            begins_cooldown = bool(changes.cooldown_from)
+            stretch = self._stop_rule.stretch_for(
+                stop, self._ledger, begins_cooldown=begins_cooldown, unmerged=unmerged()
+            )
             return Amendment(
                 header=header,
                 owner=asked.owner,
                 number=asked.order.number,
                 changes=changes,
-                stretch=self._stop_rule.stretch_for(stop, self._ledger, begins_cooldown=bool(changes.cooldown_from)),
+                stretch=stretch,
                 order=asked.signed,
                 first_share=self._ledger.leases.frontier if changes.weights else 0,
             )

@@ -79,6 +79,7 @@ from geo_diloco.protocol.syncer.allocator import ShareAllocator
 from geo_diloco.protocol.syncer.audit_panel import AuditPanel
 from geo_diloco.protocol.syncer.budget import unmerged_tokens
 from geo_diloco.protocol.syncer.cadence import Cadence
+from geo_diloco.protocol.syncer.budget import unmerged_tokens
 from geo_diloco.protocol.syncer.closing import Closing
 from geo_diloco.protocol.syncer.collectors import Collectors
 from geo_diloco.protocol.syncer.delegation import REQUEST_TIMEOUT_MS, Delegation
@@ -238,7 +239,11 @@ class SyncerMachine:
 
     def amend(self, asked: AmendmentAsked) -> None:
         """Draft an amendment that has passed `AmendmentQueue.why_not`."""
-        self._draft(self.amendment_queue.draft(asked))
+        self._draft(self.amendment_queue.draft(asked, lambda: sum(map(self._unmerged_by, self._membership.all()))))
+
+    def _unmerged_by(self, member: Member) -> int:
+        """Return the tokens that a learner has trained and can still deliver."""
+        return unmerged_tokens(member, self._ledger.num_elements) if member.connected else 0
 
     def begin(self, now: MonoMs, *, away_ms: int) -> None:
         """Start serving, once the term's `open` entry is durable and all earlier commits are applied.
@@ -778,7 +783,11 @@ class SyncerMachine:
 
     def learner_status(self, now: MonoMs) -> tuple[LearnerStatus, ...]:
         learners = tuple(
-            replace(member.status(self._activity_of(member.peer, now), now), lag=self._rounds.lag_of(member.peer))
+            replace(
+                member.status(self._activity_of(member.peer, now), now),
+                lag=self._rounds.lag_of(member.peer),
+                tokens_unmerged=self._unmerged_by(member),
+            )
             for member in self._membership.all()
             if member.trains
         )

@@ -76,16 +76,18 @@ class StopRule:
             fractions.append((now - self._began_at) / (stop.minutes * MINUTE_MS))
         return min(1.0, max(fractions))
 
-    def stretch_for(self, stop: StopSpec, ledger: Ledger, *, begins_cooldown: bool = False) -> Stretch:
+    def stretch_for(self, stop: StopSpec, ledger: Ledger, *, begins_cooldown: bool = False, unmerged: int = 0) -> Stretch:
         """Return the rescaling that keeps progress continuous if the rule changes to `stop` now.
 
-        A cooldown begins at the progress of its rescaling, so it always gets a new one.
+        A cooldown begins at the progress of its rescaling, so it always gets a new one. Its progress stands still
+        while the `unmerged` tokens arrive, which were trained before it.
         """
         if stop == self._spec and not begins_cooldown:
             return self._stretch
         tokens_total, num_commits = ledger.tokens_total(), ledger.num_commits
         progress = max(ledger.progress, self.progress(tokens_total, num_commits, self._now))
-        return Stretch(progress=progress, share=self._fraction(stop, tokens_total, num_commits, self._now))
+        begins_at = tokens_total + unmerged if begins_cooldown else tokens_total
+        return Stretch(progress=progress, share=self._fraction(stop, begins_at, num_commits, self._now))
 
     def amend(self, stop: StopSpec, stretch: Stretch) -> None:
         """Switch to a new rule. The next `check` decides again whether the run is over."""

@@ -91,14 +91,14 @@ def test_eight_learners_stop_at_the_budget_and_all_their_work_is_merged(step_ms,
 
 
 @pytest.mark.parametrize("count", [1, 8])
-def test_a_cooldown_lasts_until_the_progress_that_sets_the_rate_is_complete(count):
-    progress = []
+def test_in_a_cooldown_each_limit_is_the_end_of_the_learners_part(count):
     cooldown = PlannedFault(kind="amend", at_ms=2_000, for_ms=0, changes=Changes(tokens=BUDGET, cooldown_from=1))
     plan = plan_of(learners(*[STEP_MS] * count), stop=StopSpec(tokens=10 * BUDGET), faults=(cooldown,))
-    ending = Ending(plan, lambda run: progress.append(run.world.syncer().core.ledger.progress))
+    ending = Ending(plan)
     ending.assert_all_work_is_merged()
-    assert progress == [1.0]
-    assert ending.trained <= BUDGET + 1.5 * count * plan.sync.interval_steps * STEP_TOKENS
+    assert BUDGET <= ending.trained <= BUDGET + 2 * count * STEP_TOKENS
+    limits = [each.tokens for _, _, each in ending.messages if isinstance(each, TrainingLimit) and not each.is_closing]
+    assert min(limits[-count:]) >= BUDGET / count - 2 * STEP_TOKENS
 
 
 def test_one_learner_trains_exactly_the_budget():

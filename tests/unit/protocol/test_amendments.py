@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 from dataclasses import replace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from hypothesis import given
@@ -377,6 +378,12 @@ def test_a_cooldown_begins_at_the_current_progress_even_if_the_end_stays() -> No
     rule = StopRule(RunRules(stop=StopSpec(commits=10)))
     stretch = rule.stretch_for(StopSpec(commits=10), Ledger(num_commits=4), begins_cooldown=True)
     assert stretch == Stretch(progress=0.4, share=0.4)
+
+
+def test_a_cooldown_begins_after_the_work_that_is_not_merged_yet():
+    ledger = Mock(progress=0.0, num_commits=0, tokens_total=lambda: 100)
+    stretch = StopRule(RunRules()).stretch_for(StopSpec(tokens=1000), ledger, begins_cooldown=True, unmerged=700)
+    assert [stretch.progress_at(merged / 1000) for merged in (500, 800, 900)] == pytest.approx([0, 0, 0.5])
 
 
 def test_progress_continues_to_1_at_the_new_end() -> None:
