@@ -79,7 +79,6 @@ from geo_diloco.protocol.syncer.allocator import ShareAllocator
 from geo_diloco.protocol.syncer.audit_panel import AuditPanel
 from geo_diloco.protocol.syncer.budget import unmerged_tokens
 from geo_diloco.protocol.syncer.cadence import Cadence
-from geo_diloco.protocol.syncer.budget import unmerged_tokens
 from geo_diloco.protocol.syncer.closing import Closing
 from geo_diloco.protocol.syncer.collectors import Collectors
 from geo_diloco.protocol.syncer.delegation import REQUEST_TIMEOUT_MS, Delegation

@@ -76,7 +76,9 @@ class StopRule:
             fractions.append((now - self._began_at) / (stop.minutes * MINUTE_MS))
         return min(1.0, max(fractions))
 
-    def stretch_for(self, stop: StopSpec, ledger: Ledger, *, begins_cooldown: bool = False, unmerged: int = 0) -> Stretch:
+    def stretch_for(
+        self, stop: StopSpec, ledger: Ledger, *, begins_cooldown: bool = False, unmerged: int = 0
+    ) -> Stretch:
         """Return the rescaling that keeps progress continuous if the rule changes to `stop` now.
 
         A cooldown begins at the progress of its rescaling, so it always gets a new one. Its progress stands still
