@@ -96,7 +96,8 @@ async def joined(url: str, identity: Identity, address: str) -> AsyncIterator[An
 
 
 async def serve(job: dict[str, Any], refs: list[BlobRef]) -> None:
-    identity, manifest = Identity.generate(), RunManifest(founder=job["standby"], token_key=token_key("unused"))
+    identity = Identity.generate()
+    manifest = RunManifest(admission="open", founder=job["standby"], token_key=token_key("unused"))
     access = AccessControl(manifest, PolicyStore(manifest), Principal(RUN, identity))
     server = HttpServer(ExpectingPort(refs, identity), identity, BlobStore(Path(job["received"])), access=access)
     print(url_from_address(f"127.0.0.1:{await server.start('127.0.0.1', 0)}", peer=identity.peer_id), flush=True)

@@ -46,10 +46,11 @@ def four_learners(ledger: Ledger, credit: CreditService) -> dict[PeerId, int]:
 
 
 def found_run(root: Path, model: ModelSpec) -> None:
-    """Found a run of a byte-level model, with no stop rule, and stop its founder."""
+    """Found an open run of a byte-level model, with no stop rule, and stop its founder."""
     demo = demo_manifest()
     manifest = replace(
         demo,
+        admission="open",
         model=model,
         data=replace(demo.data, sequence_length=32, batch_size=2),
         inner=replace(demo.inner, schedule="constant"),

@@ -75,7 +75,8 @@ class Volunteer:
 
 def open_run(machines: Machines, job: TinyJob, publishing: Sequence[str]) -> Command:
     """Start the servers, and return the command that records the run's status. It exits when the run is finished."""
-    machines.start("founder", "init", "init", "run.toml", *job.init_flags, *EXPECTED_FLEET).wait_for_success()
+    init = "init", "run.toml", "--public", *job.init_flags, *EXPECTED_FLEET
+    machines.start("founder", "init", *init).wait_for_success()
     bootstrap = machines.start("bootstrap", "bootstrap", "bootstrap", *machines.serving_flags("bootstrap"))
     flags = ["--run-dir", "founder", "--threads", 1, *machines.serving_flags("founder"), "--dht-port", 31341]
     flags += ["--bootstrap", bootstrap.wait_for(r"(?<=--bootstrap )\S+"), "--dashboard"]

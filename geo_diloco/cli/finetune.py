@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from geo_diloco.serving.pending import PendingRun
 
 _NOT_FLAGS = (
-    *("model", "data", "device", "lora", "private", "from_run", "gpus", "tokens", "schedule", "snapshot"),
+    *("model", "data", "device", "lora", "public", "from_run", "gpus", "tokens", "schedule", "snapshot"),
     *("factory", "own_data", "script", "maximize", "minimize", "labels"),  # members run no script and lend no files
 )
 _REQUEST_FLAGS = [name for name in options.REQUEST_OPTIONS if name not in _NOT_FLAGS]
@@ -64,7 +64,7 @@ def finetune(
         bool | None, typer.Option("--lora/--no-lora", help="Train adapters, or all weights. [default: lora]")
     ] = None,
     verbose: Annotated[bool, typer.Option("--verbose", help="Also print the logs of the run.")] = False,
-    private: Annotated[bool, typer.Option("--private", help="Accepted as for `init`; the run always is.")] = False,
+    private: options.Private = False,
     yes: Accept = False,
     **flags: Any,
 ) -> None:
@@ -178,7 +178,7 @@ def _check_converts(converter: GgufConverter, source: RunManifest | Path) -> Non
 def _plan(request: RunRequest, run: AttendedRun, command_of: CommandOf, *, has_group: bool, yes: bool) -> RunManifest:
     from geo_diloco.cli.plan_text import finetune_lines
 
-    request = replace(request, device="cuda" if run.has_gpus() else "cpu", private=True)
+    request = replace(request, device="cuda" if run.has_gpus() else "cpu")
     _, plan = advised(request, command_of, yes=yes)
     assert plan.recipe is not None
     say(wrapped("\n".join([*finetune_lines(plan.recipe, has_group=has_group), ""])))

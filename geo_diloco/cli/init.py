@@ -24,10 +24,16 @@ from geo_diloco.system import command_line, quote, rename
 if TYPE_CHECKING:
     from geo_diloco.planning.plan import RunPlan
 
+_PUBLIC_TEXT = (
+    "this run is public: without an invite, anyone who reaches it can train, and can download the model, a local\n"
+    "base model, any served corpus, the status with its held-out rows, and the manifest with its paths"
+)
+
 
 def init(
     path: Annotated[Path, typer.Argument(help="File to write.")] = Path("run.toml"),
     force: Annotated[bool, typer.Option("--force", help="Overwrite the file if it exists.")] = False,
+    private: options.Private = False,
     yes: Accept = False,
     **flags: Any,
 ) -> None:
@@ -39,6 +45,8 @@ def init(
     from geo_diloco.planning.plan import check_request
 
     asked = RunRequest(**flags)
+    if private and asked.public:
+        raise ConfigError("--private and --public contradict each other; give one of them")
     _check_path(path, force=force)
     check_request(asked)
     request = asked
@@ -50,7 +58,7 @@ def init(
 
     def command_of(other: RunRequest) -> str:
         other = replace(other, model=asked.model, from_run=asked.from_run, snapshot=asked.snapshot)
-        other = replace(other, private=asked.private, device=asked.device)
+        other = replace(other, device=asked.device)
         words = flag_words({"force": force or None}) + options.request_words(other)
         return command_line(["geo-diloco", "init", str(path), *words])
 
@@ -63,6 +71,8 @@ def init(
         lines = [*init_lines(request, plan), ""]
     if earlier is not None and plan.recipe is not None:
         lines += [*_stage_lines(earlier, plan), ""]
+    if request.public:
+        lines += [_PUBLIC_TEXT, ""]
     options.answer("\n".join([*lines, _next_steps(path, request)]))
 
 
@@ -108,22 +118,15 @@ def _folder_of(run: str, snapshot: str | None) -> Path:
 
 def _next_stage(asked: RunRequest, folder: Path, path: Path) -> tuple[RunRequest, RunManifest]:
     """Return the request that names the earlier run's model, and that run's settings."""
-    from geo_diloco.node.folder.rundir import RunDir, read_manifest
-    from geo_diloco.protocol.access import is_run_open
-    from geo_diloco.runtime.storage.policy import PolicyStore
+    from geo_diloco.node.folder.rundir import RunDir
     from geo_diloco.tools.admin.stages import amended_manifest, with_earlier_data
 
     earlier = amended_manifest(RunDir(folder), _note)
-    founded = read_manifest(RunDir(folder))
-    is_private = not is_run_open(founded, PolicyStore(founded, folder).current)
-    if is_private and not asked.private:  # a public run would hand its model to anyone
-        _note("the earlier run is private, so this one is too")
     request = with_earlier_data(asked, earlier)
     if request != asked:
         _note("without --data, this run reads the earlier one's corpus from its beginning; `extend` would go on in it")
     model = _model_of_run(folder, asked.snapshot, path)
-    request = replace(request, model=str(model), from_run=None, snapshot=None)
-    return replace(request, private=asked.private or is_private), earlier
+    return replace(request, model=str(model), from_run=None, snapshot=None), earlier
 
 
 def _note(text: str) -> None:

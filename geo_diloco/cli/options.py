@@ -34,6 +34,7 @@ ConfigFile = Annotated[
     Path | None,
     typer.Option("--config", help="TOML file with values for these flags, such as save_every_s = 30."),
 ]
+Private = Annotated[bool, typer.Option("--private", help="Admit only the holders of an invite. This is the default.")]
 Yes = Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")]
 
 

@@ -39,7 +39,7 @@ def init_lines(request: RunRequest, plan: RunPlan) -> list[str]:
     links = fleet_text.assumed_links(*rates, is_site=bool(request.gpus))
     return [
         *_data_lines(recipe, example_characters=400),
-        *_summary_lines(recipe, private=request.private),
+        *_summary_lines(recipe),
         *fleet_text.evaluation_lines(recipe),
         *fleet_text.time_lines(recipe, request.step_seconds, links, counts_tokens=request.tokens is not None),
         *fleet_text.traffic_lines(recipe, request.step_seconds, links),
@@ -69,7 +69,7 @@ def _epochs_text(recipe: Recipe) -> str:
     return epochs_text(recipe.manifest.stop.tokens / recipe.corpus_tokens)
 
 
-def _summary_lines(recipe: Recipe, *, private: bool) -> list[str]:
+def _summary_lines(recipe: Recipe) -> list[str]:
     manifest = recipe.manifest
     budget = f"the run stops after {manifest.stop.tokens:,} tokens"
     if recipe.is_endless:
@@ -84,8 +84,7 @@ def _summary_lines(recipe: Recipe, *, private: bool) -> list[str]:
         else f"corpus: about {size_text(recipe.corpus_bytes)}; {budget}, {_epochs_text(recipe)}",
     ]
     if _is_served(manifest):
-        others = "anyone with an invite" if private else "anyone who reaches the run (see --private and --group)"
-        lines.append(f"  with serve = true, {others} can download it; without, learners need --data-dir")
+        lines.append("  with serve = true, whoever may join can download it; without, learners need --data-dir")
     devices = "GPUs" if recipe.on_gpu else "CPUs (--device cuda sizes it for GPUs)"
     where = f"on each of a learner's {recipe.gpus} GPU(s)" if recipe.gpus else f"for learners on {devices}"
     return [*lines, f"step: {step}, {where}", *_context_lines(recipe), *_needs_lines(recipe)]

@@ -26,7 +26,7 @@ from geo_diloco.cli.options import peer_config, say
 from geo_diloco.cli.runs import OWNER, locate
 from geo_diloco.common.join_command import join_commands
 from geo_diloco.common.machine_settings import SETTINGS
-from geo_diloco.errors import GeoDilocoError, RunDirError
+from geo_diloco.errors import GeoDilocoError, ManifestError, RunDirError
 from geo_diloco.system import quote
 
 if TYPE_CHECKING:
@@ -198,8 +198,7 @@ def _source_to_serve(manifest: Path, run_dir: Path | None) -> Path:
 
     Raises RunDirError if it holds another run.
     """
-    from geo_diloco.config import load_manifest
-    from geo_diloco.node.folder.rundir import RunDir, disk_failures, origin_digest
+    from geo_diloco.node.folder.rundir import RunDir, disk_failures
 
     if run_dir is None:
         _warn_if_name_in_use(manifest)
@@ -212,7 +211,7 @@ def _source_to_serve(manifest: Path, run_dir: Path | None) -> Path:
             _warn_if_name_in_use(manifest)
             return manifest
         origin = folder.origin.read_bytes() if folder.origin.is_file() else None
-    if origin == origin_digest(load_manifest(manifest)):
+    if origin in _origins_of(manifest):
         say(f"{run_dir} holds the run that was founded from {manifest}; resuming it", err=True)
         return run_dir
     difference = "" if origin is None else f" with other settings than {manifest} has"
@@ -220,6 +219,19 @@ def _source_to_serve(manifest: Path, run_dir: Path | None) -> Path:
         f"{run_dir} already holds a run{difference}; resume it with `geo-diloco start {quote(str(run_dir))}`, "
         "or give another --run-dir for a new run"
     )
+
+
+def _origins_of(path: Path) -> list[bytes]:
+    """Return the origins of the runs that a manifest file can have founded."""
+    from geo_diloco.config import load_manifest
+    from geo_diloco.config.validation import read_toml
+    from geo_diloco.node.folder.rundir import origin_digest
+
+    manifest = load_manifest(path)
+    if "admission" in read_toml(path, ManifestError):
+        return [origin_digest(manifest)]
+    # Earlier releases founded an open run from a file that does not say.
+    return [origin_digest(manifest), origin_digest(dataclasses.replace(manifest, admission="open"))]
 
 
 def _export_command(root: Path) -> str:
@@ -322,6 +334,8 @@ def _print_text(info: FounderInfo, *, detach: bool) -> None:
         say("the guide docs/guides/training-scripts.md shows how to adapt your script\n")
     else:
         say(f"  geo-diloco join {invite}{' --data-dir YOUR_DATA' if info.own_data else ''}\n")
+    if info.is_public:
+        say("this run is public: anyone who reaches it can train, and can download its model and any served corpus\n")
     if info.learner_invite:
         say("that is the learner invite, which you can share. A standby (join --relay or --announce) needs the full")
         say(f"invite; keep it private, because its holders can become the syncer. It is in {info.run_dir}/invite.txt\n")
@@ -349,7 +363,7 @@ def _run_state(info: FounderInfo) -> str:
     if info.served_by is None:
         return "has resumed and has no syncer yet"
     if info.served_by == info.peer:
-        return "is open"
+        return "is running"
     where = f" at {info.served_at}" if info.served_at else ""
     names = NameBook()
     names.keep_in(info.run_dir)

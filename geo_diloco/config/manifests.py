@@ -223,7 +223,7 @@ def _file_model() -> type[BaseModel]:
     legs = create_model("Legs", __config__=_STRICT, up=leg, up_choices=choices, down=leg)
     fields: dict[str, Any] = {
         "name": (str, Field(default="run", **_NAME)),
-        "admission": (Literal["open", "token"], "open"),
+        "admission": (Literal["open", "token"], RunManifest.admission),
     }
     for key, spec in _SECTIONS.items():
         model = _section(spec)

@@ -597,8 +597,8 @@ class RunManifest:
     """How often held-out loss is measured, and on how much data."""
     election: ElectionSpec = field(default_factory=ElectionSpec)
     """How a failed syncer is replaced."""
-    admission: Literal["open", "token"] = "open"
-    """`token`: only peers whose invite carries the run's admission token are admitted."""
+    admission: Literal["open", "token"] = "token"
+    """`token` admits only the holders of an invite. `open` lets anyone who reaches the run read it and train."""
     founder: PeerId = PeerId("")
     """The founder's public key. Written by `start`."""
     nonce: str = ""

@@ -114,7 +114,7 @@ def plan_run(
     else:
         plan = RunPlan(manifest=config.manifest_from_toml(config.manifest_template()), to_toml=template_text)
     manifest = replace(plan.manifest, name=distinct_name(plan.manifest.name))
-    plan = replace(plan, manifest=replace(manifest, admission="token") if request.private else manifest)
+    plan = replace(plan, manifest=replace(manifest, admission="open" if request.public else "token"))
     _check_rank(request, plan.as_written())  # nothing may be written that `start` would refuse
     return plan
 

@@ -85,7 +85,9 @@ class RunRequest:
     ignore_field: list[str] | None = field(
         default=None, metadata=_help("Read the rows as if they lacked this field. Repeatable.", "NAME")
     )
-    private: bool = field(default=False, metadata=_help("Only peers with an invite can read or train the run."))
+    public: bool = field(
+        default=False, metadata=_help("Let anyone who reaches the run download its model and data, and train.")
+    )
     script: bool = field(
         default=False, metadata=_help("Your Trainer, TRL or Lightning script brings the data and the objective.")
     )

@@ -104,6 +104,7 @@ COMMANDS: dict[str, list[str]] = {
         "--private",
         "--prompt",
         "--prompt-field",
+        "--public",
         "--revision",
         "--schedule",
         "--script",
@@ -207,7 +208,7 @@ COMMANDS["finetune"] = sorted(
     }.union(["--max-memory", "--dtype", "--micro-batch", "--resource-check"])
     .union(["--activation-checkpointing", "--quantize-base", "--compile"])
     .difference(["--model", "--data", "--force", "--from", "--factory", "--own-data", "--gpus", "--tokens"])
-    .difference(["--schedule", "--snapshot"])
+    .difference(["--schedule", "--snapshot", "--public"])
     .difference(["--script", "--labels", "--maximize", "--minimize"])
 )
 GROUP = {

@@ -9,7 +9,7 @@ import psutil
 
 from geo_diloco.demo.processes import Children
 from tests.support.forks import FORK_CHILDREN, PYTHON, REPOSITORY, start_of
-from tests.support.urls import open_url
+from tests.support.statuses import status_at
 from tests.support.waiting import LIMIT_S, wait_until
 
 
@@ -131,14 +131,10 @@ class Peers:
         return json.loads(ports.read_text())["http"] if ports.exists() else 0
 
     def status(self, name):
-        """Return the status of a peer of an open run, or {} if it does not answer."""
+        """Return a peer's status, or {} if it does not answer."""
         if name not in self.processes or not self.port(name):
             return {}
-        try:
-            with open_url(f"http://127.0.0.1:{self.port(name)}/v1/status") as answer:
-                return json.load(answer)
-        except OSError:
-            return {}
+        return status_at(f"127.0.0.1:{self.port(name)}", self.root / name)
 
     def syncer(self):
         """Return the name and status of the peer that serves, or None and {}."""

@@ -21,13 +21,13 @@ from geo_diloco.tape import summarize_tokens
 from tests.support.forks import PYTHON
 from tests.support.peers import Peers
 from tests.support.ports import free_port
+from tests.support.statuses import status_at
 from tests.support.tiny_language import TINY_MODEL
-from tests.support.urls import open_url
 from tests.support.waiting import LIMIT_S, wait_until
 
 
 class Run:
-    """A founder and its learners, as a person would start them."""
+    """The founder and the learners of an open run, as a person would start them."""
 
     width = 64
     sequence_length = 64
@@ -43,6 +43,7 @@ class Run:
         demo = demo_manifest()
         manifest = replace(
             demo,
+            admission="open",
             model=replace(TINY_MODEL, factory_arguments={"width": self.width}),
             data=replace(demo.data, sequence_length=self.sequence_length, batch_size=4),
             sync=SyncSpec(interval_steps=8, num_fragments=2, overlap_steps=2),
@@ -87,12 +88,8 @@ class Run:
         return self.root / f"learner-{number}"
 
     def status(self) -> dict[str, Any]:
-        try:
-            with open_url(f"http://{self._ready['http']}/v1/status") as answer:
-                found: dict[str, Any] = json.load(answer)
-                return found
-        except OSError:
-            return {"commits": -1, "finished": False, "learners": []}
+        found = status_at(self._ready["http"], self.root / "founder")
+        return found or {"commits": -1, "finished": False, "learners": []}
 
     def wait(self, condition: Callable[[], Any], what: str) -> Any:
         """Return the condition's first true value."""

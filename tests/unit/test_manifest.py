@@ -23,6 +23,7 @@ from geo_diloco.manifest import (
 
 FOUNDED = RunManifest(
     name="a run",
+    admission="open",
     model=ModelSpec(config={"model_type": "llama"}),
     outer=OuterSpec(eta=0.7, mu=0.5),
     founder=PeerId("ab" * 32),

@@ -15,12 +15,15 @@ from geo_diloco.tape import read_tape
 
 
 def long_demo(**model_config: int) -> RunManifest:
-    """Return the demo's manifest, with a stop rule that no benchmark reaches and these model settings."""
+    """Return the demo's manifest, with a stop rule that no benchmark reaches and these model settings.
+
+    The run is open, because simulated learners and probes have no invite. It holds nothing of the user's.
+    """
     from geo_diloco.planning.recipes.presets import demo_manifest
 
     demo = demo_manifest()
     model = replace(demo.model, config={**(demo.model.config or {}), **model_config})
-    return replace(demo, model=model, stop=StopSpec(minutes=600.0))
+    return replace(demo, model=model, stop=StopSpec(minutes=600.0), admission="open")
 
 
 def start_founder(

@@ -20,6 +20,8 @@ from geo_diloco.cli.demo.status import StatusPoller
 from geo_diloco.cli.demo.view import DemoFrame, DemoView
 from geo_diloco.demo.files import DemoFiles, demo_run, toml_from_manifest
 from geo_diloco.demo.processes import Child, ChildFailed, Children
+from geo_diloco.runtime.wire.authorization import Principal
+from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.runtime.wire.status import RunStatus
 from geo_diloco.system import outlive_terminal, stop_signals
 
@@ -107,7 +109,8 @@ class Director:
         """
         try:
             maddr = self._start_bootstrap()
-            self._poller = StatusPoller(self._start_founder(maddr))
+            address = self._start_founder(maddr)
+            self._poller = StatusPoller(address, Principal.of_invite(Invite.parse(self._invite)))
             if on_founded is not None:
                 on_founded(self._files.root)
             with self._poller:

@@ -54,7 +54,6 @@ from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.node.startup.indexing import SourceIndexer
 from geo_diloco.node.startup.scan_journal import ScanJournal, ScanJournals
 from geo_diloco.node.startup.served_files import ServedFiles
-from geo_diloco.protocol.access import AccessPolicy, first_policy, is_run_open
 from geo_diloco.protocol.messages import BlobRef
 from geo_diloco.runtime.storage.assets import AssetStore
 from geo_diloco.runtime.storage.disk import atomic_write
@@ -359,33 +358,17 @@ def _released_rules(manifest: RunManifest) -> Released:
 
 
 def check_served_corpus(
-    manifest: RunManifest,
-    store: AssetStore,
-    log: EventLog,
-    *,
-    is_exposed: bool = False,
-    data_dir: Path | None = None,
-    policy: AccessPolicy | None = None,
+    manifest: RunManifest, store: AssetStore, log: EventLog, *, data_dir: Path | None = None
 ) -> None:
     """Announce that the founder serves the corpus, and make the chunks that it lacks from the source files.
 
-    `is_exposed` says whether other machines can reach this one. `data_dir` may hold token files that have moved.
+    `data_dir` may hold token files that have moved.
     """
     indexes = _served_indexes(manifest, store.root)
     if not indexes:
         return
     size = size_text(sum(chunk.size for index in indexes.values() for chunk in index.chunks))
-    is_open = is_run_open(manifest, policy or first_policy(manifest))
-    who = "anyone who can reach this peer or a mirror" if is_open else "anyone with an invite"
-    text = f"serving the corpus ({size} in chunks): {who} can download it"
-    is_local = any(not is_remote(manifest.data.parts()[part].source) for part in indexes)
-    if is_exposed and is_local and is_open:
-        text = (
-            f"warning: this run is public: anyone who can reach this machine can download your data ({size} "
-            "in chunks) and the model, and can train. For a private run, stop this one and start a new one with "
-            '`init --private`, or with admission = "token" at the top of the manifest'
-        )
-    log.note("data", text, level="warning" if is_open else "info")
+    log.note("data", f"serving the corpus ({size} in chunks) to whoever may join")
     for part, index in indexes.items():
         lost = [n for n in range(HELDOUT, index.num_chunks) if not store.blobs.has(chunk_ref(index.chunk(n)))]
         if not lost:

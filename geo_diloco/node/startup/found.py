@@ -23,7 +23,6 @@ from geo_diloco.common.observability import EventLog, stderr_log
 from geo_diloco.config import (
     PeerConfig,
     changed_manifest,
-    is_loopback,
     load_manifest,
     manifest_from_bytes,
 )
@@ -44,7 +43,7 @@ from geo_diloco.models.builder import initial_trainable, run_layout
 from geo_diloco.models.pretrained import prepare_model, resolve_manifest
 from geo_diloco.models.streaming import is_held
 from geo_diloco.node.addresses.invites import lan_addresses, reachable_maddrs, shareable
-from geo_diloco.node.addresses.settings import bootstraps_of, relays_of
+from geo_diloco.node.addresses.settings import bootstraps_of
 from geo_diloco.node.context import NodeContext
 from geo_diloco.node.folder.credentials import write_invite, write_owner_invites
 from geo_diloco.node.folder.founding import default_roots, draft_folder, settle_draft
@@ -149,14 +148,7 @@ def _create_run(manifest: RunManifest, config: PeerConfig, *, quiet: bool) -> No
             map_state_if_needed(ctx, allocated_bytes=allocated)
             atomic_write(run_dir.layout, layout.to_json().encode())
             _start_from_theta_0(ctx, model)
-            check_served_corpus(
-                manifest,
-                ctx.assets,
-                ctx.log,
-                is_exposed=_is_exposed(config),
-                data_dir=config.data_dir,
-                policy=ctx.policy.current,
-            )
+            check_served_corpus(manifest, ctx.assets, ctx.log, data_dir=config.data_dir)
             record_founder(ctx.run)
             atomic_write(run_dir.manifest, manifest.canonical_bytes())
     except BaseException:
@@ -165,12 +157,6 @@ def _create_run(manifest: RunManifest, config: PeerConfig, *, quiet: bool) -> No
         run_dir.release()
         raise
     return ctx
-
-
-def _is_exposed(config: PeerConfig) -> bool:
-    """Return whether other machines can reach this peer, directly or through a tunnel or a relay."""
-    relays = [each.endpoint for each in relays_of(config)]
-    return not all(is_loopback(each) for each in (config.host, config.announce, *relays) if each)
 
 
 def _complete_manifest(
@@ -261,14 +247,7 @@ def _resume(run_dir: RunDir, config: PeerConfig, *, quiet: bool) -> NodeContext:
     ctx = _open_context(run_dir, manifest, layout, config, quiet=quiet)
     try:
         map_state_if_needed(ctx)
-        check_served_corpus(
-            manifest,
-            ctx.assets,
-            ctx.log,
-            is_exposed=_is_exposed(config),
-            data_dir=config.data_dir,
-            policy=ctx.policy.current,
-        )
+        check_served_corpus(manifest, ctx.assets, ctx.log, data_dir=config.data_dir)
         record_founder(ctx.run)
         if not restore_state(ctx):
             _restart_from_theta_0(ctx)
@@ -447,6 +426,7 @@ class FounderInfo:
         finished: The reason why the run finished, or None if it has not.
         learner_invite: The invite to publish. Empty on a standby, in a run without roles, or once it is revoked.
         own_data: The manifest's `data.own`, which says whether learners bring their own data.
+        is_public: Whether anyone who reaches the run can read it and train, without an invite.
     """
 
     run: RunId
@@ -461,6 +441,7 @@ class FounderInfo:
     finished: str | None = None
     learner_invite: str = field(default="", repr=False)
     own_data: str | None = None
+    is_public: bool = False
 
 
 def write_founder_info(
@@ -498,4 +479,5 @@ def write_founder_info(
         maddrs=tuple(maddrs),
         run_dir=ctx.run_dir.root,
         own_data=ctx.manifest.data.own,
+        is_public=not ctx.access.is_private,
     )

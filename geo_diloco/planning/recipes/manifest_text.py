@@ -81,9 +81,11 @@ def _changed_lines(section: object, *names: str) -> list[str]:
 
 
 def _name_lines(manifest: RunManifest) -> list[str]:
-    admission = None if manifest.admission == RunManifest.admission else manifest.admission
-    comment = "private: only peers with an invite can read or train the run"
-    return [_line("name", manifest.name), _line("admission", admission, comment)]
+    comments = {
+        "token": "private: only peers with an invite can read or train the run",
+        "open": "public: anyone who reaches the run can read it and train",
+    }
+    return [_line("name", manifest.name), _line("admission", manifest.admission, comments[manifest.admission])]
 
 
 def epochs_text(epochs: float) -> str:

@@ -79,7 +79,8 @@ class AccessControl:
     @classmethod
     def without_roles(cls, own: Principal) -> AccessControl:
         """Admit everyone, for a server that belongs to no real run."""
-        return cls(RunManifest(), PolicyStore(RunManifest()), own)
+        manifest = RunManifest(admission="open")
+        return cls(manifest, PolicyStore(manifest), own)
 
     @property
     def is_private(self) -> bool:

@@ -567,11 +567,17 @@ async def fetch_status(session: Session, base_url: str, *, counters: ByteCounter
     return status
 
 
-def poll_status(base_url: str, *, timeout_s: float = STALL_S) -> RunStatus:
-    """Fetch a peer's status from outside an event loop. Raises TransferError or RemoteProtocolError."""
+def poll_status(
+    base_url: str, *, timeout_s: float = STALL_S, sign: Callable[[Session], object] = lambda session: None
+) -> RunStatus:
+    """Fetch a peer's status from outside an event loop. Raises TransferError or RemoteProtocolError.
+
+    A private run needs `sign`, which makes a session sign its requests.
+    """
 
     async def poll() -> RunStatus:
         async with make_session() as session, translate_http_errors(base_url), asyncio.timeout(timeout_s):
+            sign(session)
             return RunStatus.parse(await fetch_status(session, base_url))
 
     return asyncio.run(poll())

@@ -96,7 +96,7 @@ def plain_status(address: str, path: str, method: str = "GET") -> int:
 
 
 def test_a_capture_shows_neither_the_model_nor_the_token(tmp_path: Path) -> None:
-    (tmp_path / "run.toml").write_text(RUN)
+    (tmp_path / "run.toml").write_text('admission = "open"\n' + RUN)
     capture, port, standby_port = Capture(), free_port("127.0.0.1"), free_port("127.0.0.1")
     home = tmp_path / "founder"
     with (

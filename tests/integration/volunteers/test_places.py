@@ -12,6 +12,7 @@ from tests.support.peers import Peers, signal_group
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(900)]
 
 MANIFEST = """\
+admission = "open"
 model = { factory = "tests.support.tiny_language:tiny_language", factory_arguments = { width = 4 } }
 data = { sequence_length = 16, batch_size = 2 }
 sync = { interval_steps = 4, num_fragments = 2, overlap_steps = 1%s }

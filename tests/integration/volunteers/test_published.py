@@ -75,7 +75,7 @@ def test_a_public_run_outlives_its_bucket_a_damaged_file_and_its_founder(tmp_pat
     with (
         SeaweedFS(tmp_path / "s3", {"other": b"data"}, free_port) as bucket,
         Nginx(tmp_path, f"proxy_pass {bucket.endpoint}/public/;", free_port()) as nginx,
-        PublishedRun(tmp_path, bucket.url("public/run"), nginx) as run,
+        PublishedRun(tmp_path, bucket.url("public/run"), nginx, 'admission = "open"\n') as run,
     ):
         run.open()
         invite = run.wait(run.page, "the page")["invite"]
@@ -129,7 +129,7 @@ def test_a_public_run_outlives_its_bucket_a_damaged_file_and_its_founder(tmp_pat
 def test_nothing_of_a_private_run_is_readable(tmp_path):
     with (
         served_folder(tmp_path) as nginx,
-        PublishedRun(tmp_path, tmp_path / "www/run", nginx, 'admission = "token"\n') as run,
+        PublishedRun(tmp_path, tmp_path / "www/run", nginx) as run,
     ):
         run.open()
         run.learner("ada", run.info["learner_invite"])

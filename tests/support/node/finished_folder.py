@@ -15,7 +15,7 @@ from geo_diloco.runtime.wire.signed import seal_entry
 from tests.support.runtime.samples import D1, header
 
 MODEL = ModelSpec(factory="torch.nn:Identity")
-MANIFEST = RunManifest(nonce="00" * 16, founder=PeerId("44" * 32), model=MODEL)
+MANIFEST = RunManifest(admission="open", nonce="00" * 16, founder=PeerId("44" * 32), model=MODEL)
 RUN = MANIFEST.run_id()
 LOCAL = Invite(run=RUN, bootstraps=("/ip4/127.0.0.1/tcp/1/p2p/Qm1",))
 

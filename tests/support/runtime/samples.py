@@ -47,8 +47,8 @@ from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.signed import Order, Signed, seal_entry
 from geo_diloco.runtime.wire.urls import url_from_address
 
-MANIFEST = RunManifest(nonce="00" * 16).canonical_bytes()
-RUN = RunManifest(nonce="00" * 16).run_id()
+MANIFEST = RunManifest(admission="open", nonce="00" * 16).canonical_bytes()
+RUN = RunManifest(admission="open", nonce="00" * 16).run_id()
 D1, D2 = Digest("11" * 32), Digest("22" * 32)
 BRANCH = BranchId("33" * 32)
 BOOT = BootId("0123456789abcdef")

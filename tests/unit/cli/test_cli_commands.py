@@ -60,6 +60,7 @@ class FounderInfo:
     served_at: str = ""
     finished: str | None = None
     own_data: str | None = None
+    is_public: bool = False
 
 
 @dataclass
@@ -225,6 +226,7 @@ def test_start_as_json_prints_one_object_on_one_line(node: FakeNode) -> None:
         "served_by": "ab" * 32,
         "served_at": "",
         "finished": None,
+        "is_public": False,
     }
     assert result.stdout.count("\n") == 1
 
@@ -242,6 +244,9 @@ def test_who_can_join_is_told_as_it_is(node: FakeNode) -> None:
     assert "older releases can't use a relay" in run("start", "run.toml").stdout
     node.info = FounderInfo(http="192.0.2.1:31340")
     assert "join from any machine that reaches this one" in run("start", "run.toml").stdout
+    assert "this run is public" not in run("start", "run.toml").stdout
+    node.info = FounderInfo(is_public=True)
+    assert "this run is public: anyone who reaches it can train" in run("start", "run.toml").stdout
 
 
 def test_a_returning_founder_names_the_syncer_as_status_does(node: FakeNode, tmp_path) -> None:
@@ -253,7 +258,7 @@ def test_a_returning_founder_names_the_syncer_as_status_does(node: FakeNode, tmp
 
 
 def test_who_takes_a_run_up_again_reads_who_serves_it_or_that_it_is_over(node: FakeNode) -> None:
-    assert f"run {RUN} is open; its files are in somewhere" in run("start", "run").stdout
+    assert f"run {RUN} is running; its files are in somewhere" in run("start", "run").stdout
     node.info = FounderInfo(served_by="cd" * 32, served_at="192.0.2.1:5")
     goes_on = (
         f"run {RUN} has resumed: the syncer is cdcdcdcd at 192.0.2.1:5, and this peer is a standby; its files are in"

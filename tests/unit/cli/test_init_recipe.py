@@ -16,7 +16,7 @@ from geo_diloco.cli.app import app
 from geo_diloco.cli.fleet_text import assumed_links, time_lines
 from geo_diloco.config import load_manifest, manifest_from_toml
 from geo_diloco.data.tokens import batches_for
-from geo_diloco.errors import UserError
+from geo_diloco.errors import ConfigError, UserError
 from geo_diloco.manifest import DataSpec, ModelSpec, RunManifest, StopSpec
 from geo_diloco.models.builder import build_model
 from geo_diloco.models.pretrained import prepare_model
@@ -51,10 +51,14 @@ def test_the_manifest_works_from_another_directory(tmp_path: Path, monkeypatch: 
     assert batch.shape[1] == 64 and batch.max() > 256 and model(batch, labels=batch).loss.isfinite()
 
 
-@pytest.mark.parametrize("flags", [(), ("--model", "tiny", "--data", CORPUS)])
-def test_only_private_runs_need_an_invite(flags):
-    assert init(*flags)[0].admission == "open"
-    assert init(*flags, "--private")[0].admission == "token"
+@pytest.mark.parametrize("flags", [(), ("--model", "tiny", "--data", CORPUS), ("--model", "tiny", "--script")])
+def test_a_run_is_private_unless_its_owner_opens_it(flags):
+    assert init(*flags)[0].admission == init(*flags, "--private")[0].admission == "token"
+    manifest, said = init(*flags, "--public")
+    assert manifest.admission == "open"
+    assert "anyone who reaches it can train, and can download the model" in said
+    with pytest.raises(ConfigError, match="contradict"):
+        init(*flags, "--public", "--private")
 
 
 def test_every_run_may_change_its_codecs_and_its_steps_but_muon_keeps_its_momentum():

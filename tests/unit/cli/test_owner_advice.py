@@ -5,6 +5,7 @@ import shutil
 import subprocess
 from dataclasses import replace
 from pathlib import Path
+from urllib.error import HTTPError
 
 import pytest
 
@@ -29,6 +30,7 @@ from tests.support.forks import REPOSITORY
 from tests.support.node.finished_folder import MANIFEST, folder
 from tests.support.small_model import FACTORY
 from tests.support.stored_runs import copy_run
+from tests.support.urls import open_url
 
 
 @pytest.fixture(autouse=True)
@@ -87,15 +89,31 @@ def test_a_stopped_founder_is_reported_at_once_and_its_own_command_resumes_it(ca
     with found(manifest, run_dir=root, port=0) as founder:
         invite = Invite.parse(founder.invite)
         assert not is_only_server_stopped(RunDir(root))
+        assert not founder.info.is_public
+        with pytest.raises(HTTPError, match="403"):
+            open_url(f"http://{founder.info.http}/v1/run")
     monkeypatch.setattr(status, "_keep_searching", lambda *_: pytest.fail("searched"))
     for ask in (lambda: status.folder_status(root), lambda: status.fetch_status(invite)):
         with pytest.raises(DirectoryError, match=r"founder is stopped.*geo-diloco start"):
             ask()
     assert start._source_to_serve(manifest, root) == root
-    manifest.write_text('admission = "token"\n' + manifest.read_text())
+    manifest.write_text('admission = "open"\n' + manifest.read_text())
     with pytest.raises(RunDirError, match="already holds a run with other settings"):
         start._source_to_serve(manifest, root)
     assert "new run" not in capsys.readouterr().err
+
+
+def test_an_open_run_resumes_from_its_file_unless_that_now_asks_for_a_private_one():
+    """Earlier releases founded an open run from a file that does not say."""
+    manifest = Path("run.toml")
+    root = Path("founder")
+    manifest.write_text(f'[model]\nfactory = "{FACTORY}"\n[data]\nown = "script"\n[sync]\nnum_fragments = 1\n')
+    with found(replace(load_manifest(manifest), admission="open"), run_dir=root, port=0) as founder:
+        assert founder.info.is_public
+    assert start._source_to_serve(manifest, root) == root
+    manifest.write_text('admission = "token"\n' + manifest.read_text())
+    with pytest.raises(RunDirError, match="already holds a run with other settings"):
+        start._source_to_serve(manifest, root)
 
 
 def test_a_run_with_a_standby_is_still_searched_for(tmp_path):
@@ -111,10 +129,10 @@ def test_a_lora_run_is_exported_with_merge(monkeypatch):
 
 
 @pytest.mark.parametrize("admission", ["open", "token"])
-def test_a_run_from_a_private_run_is_private(admission, monkeypatch):
+def test_a_run_from_any_earlier_run_is_private(admission, monkeypatch):
     earlier = folder(Path("earlier"))
     RunDir(earlier).manifest.write_bytes(replace(MANIFEST, admission=admission).canonical_bytes())
     monkeypatch.setattr(init, "_model_of_run", lambda *_: Path("model"))
     monkeypatch.setattr(plan, "_recipe_plan", lambda *_: plan.RunPlan(manifest=MANIFEST, to_toml=template_text))
     init.init(from_run="earlier", device="cpu")
-    assert load_manifest(Path("run.toml")).admission == admission
+    assert load_manifest(Path("run.toml")).admission == "token"

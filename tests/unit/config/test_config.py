@@ -161,7 +161,7 @@ def test_a_value_out_of_range_names_key_value_and_what_is_allowed(old: str, new:
         ("quorum = 1", "quorm = 0", "sync.quorm = 0 is no known key; did you mean sync.quorum, a whole number"),
         ("[sync]", "[snyc]", "[snyc] is no known section; did you mean sync, a section with interval_steps"),
         ("[codec.up]", "[codec.upp]", "[codec.upp] is no known section; did you mean codec.up, a section with name"),
-        ('admission = "open"', "quorum = 1", "quorum = 1 is no known key; did you mean sync.quorum, a whole number"),
+        ('admission = "token"', "quorum = 1", "quorum = 1 is no known key; did you mean sync.quorum, a whole number"),
         ("[model.config]", "[model.confg]", "[model.confg] is no known section; did you mean model.config, a table"),
     ],
 )
@@ -216,7 +216,7 @@ def test_lockstep_has_at_most_one_fragment_a_step() -> None:
 
 @pytest.mark.parametrize("key", ["founder", "nonce", "wire_version"])
 def test_what_start_writes_is_not_a_persons_to_write(key: str) -> None:
-    assert mistake_in(changed('admission = "open"', f"{key} = 1")) == (
+    assert mistake_in(changed('admission = "token"', f"{key} = 1")) == (
         f"{key} = 1; remove this key, because `start` sets it"
     )
 

@@ -35,7 +35,9 @@ from tests.support.node.contexts import node_context
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
 
-MANIFEST = RunManifest(founder=Identity.generate().peer_id, token_key=Identity.generate().peer_id, tls=True)
+MANIFEST = RunManifest(
+    admission="open", founder=Identity.generate().peer_id, token_key=Identity.generate().peer_id, tls=True
+)
 N = 3_000_000
 LAYOUT = Layout((TensorSpec("w", (N,), "float32", 0, 0, N, False),))
 SMALL, LARGE = b"a small blob", b"\1" * (PIECE_BYTES + 100)

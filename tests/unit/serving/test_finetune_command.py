@@ -112,7 +112,7 @@ def test_advice_is_a_finetune_command():
 @pytest.mark.parametrize("flags", [{}, {"learning_rate": 0.001, "epochs": 2}, {"lora": False}])
 def test_one_machine_trains_without_an_outer_optimizer_and_only_defaults_adapt(flags):
     chosen = {"model": str(models.model_folder(TABLE["model"][0])), "data": ["example"], "lora": True} | flags
-    manifest = plan_run(RunRequest(**chosen, private=True)).as_written()
+    manifest = plan_run(RunRequest(**chosen)).as_written()
     rules = manifest.rules()
     assert (rules.outer.eta, rules.outer.mu) == (1, 0)
     assert rules.keeps_quality

@@ -13,11 +13,13 @@ import pytest
 from geo_diloco.cli.demo.status import StatusPoller
 from geo_diloco.errors import RemoteProtocolError
 from geo_diloco.runtime.net import client
+from geo_diloco.runtime.wire.authorization import Principal
 from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.status import RunStatus
 from tests.support.demo_status import STATUS as EXAMPLE
 
 IDENTITY = Identity.generate()
+PRINCIPAL = Principal("ab" * 20, Identity.generate())
 STATUS = EXAMPLE | {"peer": IDENTITY.peer_id}
 
 
@@ -78,7 +80,7 @@ def test_what_isnt_a_json_object_is_refused(body: bytes) -> None:
 
 def test_a_poll_asks_the_status_route_and_keeps_the_answer() -> None:
     with http_status(json.dumps(STATUS).encode()) as (address, asked):
-        poller = StatusPoller(address)
+        poller = StatusPoller(address, PRINCIPAL)
         assert poller.poll() is poller.latest
         assert poller.latest is not None and poller.latest.seq == 42
         assert asked == ["/v1/status"]
@@ -86,7 +88,7 @@ def test_a_poll_asks_the_status_route_and_keeps_the_answer() -> None:
 
 def test_a_failed_poll_keeps_the_last_status_and_says_why() -> None:
     with http_status(json.dumps(STATUS).encode(), b"", b"nonsense", json.dumps(STATUS).encode()) as (address, _):
-        poller = StatusPoller(address)
+        poller = StatusPoller(address, PRINCIPAL)
         first = poller.poll()
         assert poller.poll() is None and "500" in poller.failure
         assert poller.poll() is None and "JSON" in poller.failure
@@ -98,7 +100,7 @@ def test_a_failed_poll_keeps_the_last_status_and_says_why() -> None:
 def test_an_endless_status_is_cut_off(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(client, "STATUS_BYTES_MAX", 10)
     with http_status(json.dumps(STATUS).encode()) as (address, _):
-        poller = StatusPoller(address)
+        poller = StatusPoller(address, PRINCIPAL)
         assert poller.poll() is None
         assert "at most 10" in poller.failure
 
@@ -106,7 +108,7 @@ def test_an_endless_status_is_cut_off(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_a_proxy_in_the_environment_is_not_asked(monkeypatch: pytest.MonkeyPatch) -> None:
     with http_status(b"") as (proxy, _), http_status(json.dumps(STATUS).encode()) as (address, _):
         monkeypatch.setenv("http_proxy", f"http://{proxy}")
-        assert StatusPoller(address).poll() is not None
+        assert StatusPoller(address, PRINCIPAL).poll() is not None
 
 
 def test_the_thread_polls_by_itself_and_ends_with_the_block() -> None:
@@ -119,7 +121,7 @@ def test_the_thread_polls_by_itself_and_ends_with_the_block() -> None:
                 seen.set()
                 return status
 
-        with Watched(address, interval_s=0.01) as poller:
+        with Watched(address, PRINCIPAL, interval_s=0.01) as poller:
             assert seen.wait(120)
         assert poller.latest is not None
     assert not [thread for thread in threading.enumerate() if thread.name == "demo-status"]

@@ -103,15 +103,6 @@ def test_founding_refuses_too_little_data_and_unknown_tokens(tmp_path):
         Run(tmp_path, tmp_path / "a.npy")
 
 
-@pytest.mark.parametrize(
-    ("admission", "is_exposed", "warns"), [("open", True, True), ("open", False, False), ("token", True, False)]
-)
-def test_the_owner_is_warned_if_anyone_can_download_local_data(tmp_path, admission, is_exposed, warns):
-    run = Run(tmp_path, write(tmp_path / "a.jsonl"), serve=True)
-    check_served_corpus(replace(run.manifest, admission=admission), run.store, run.log, is_exposed=is_exposed)
-    assert ("this run is public" in run.output.getvalue()) == warns
-
-
 def test_a_lost_chunk_is_rebuilt_from_the_source(tmp_path):
     run = Run(tmp_path, write(tmp_path / "a.jsonl"), serve=True)
     lost = served_blobs(run.manifest, run.folder.assets, mirror=True)[5]

@@ -191,7 +191,7 @@ def joiner_at(folder: Path, transfers: TransferContext) -> JoinContext:
     run_dir = RunDir(folder)
     log = EventLog(run_dir.log)
     invite = Invite(run=RUN, bootstraps=("/ip4/127.0.0.1/tcp/1/p2p/Qm1",))
-    manifest = replace(demo_manifest(), founder=FOUNDER.peer_id)
+    manifest = replace(demo_manifest(), admission="open", founder=FOUNDER.peer_id)
     book = ContactBook(RUN, log, own=run_dir.contacts, given=())
     directory = UnreachableDirectory()
     return JoinContext(invite, run_dir, Identity.generate(), log, directory, transfers, book, manifest)  # type: ignore[arg-type]
