@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 from platformdirs import user_state_path
 from pydantic import BeforeValidator, ConfigDict, Field, ValidationError, ValidationInfo, create_model, field_validator
 
+from geo_diloco import system
 from geo_diloco.common.machine_settings import NO_HOST, SETTING_TYPES, SETTINGS, MachineSettings, Unit, flag_of
 from geo_diloco.common.public_url import PUBLIC_URL_FORM, is_public_url
 from geo_diloco.common.relay_address import RELAY_FORM, RELAYS_MAX, parse_relays, relays_text
@@ -359,6 +360,14 @@ def state_root() -> Path:
             "HOME is not set and this user has no home folder; set HOME or XDG_STATE_HOME, or give folders as flags"
         )
     return root
+
+
+def make_own_folder(folder: Path) -> None:
+    """Create a folder for this user alone. If it is in the state folder, close that too. Raises OSError."""
+    with suppress(ConfigError):
+        if folder.absolute().is_relative_to(root := state_root()):
+            system.make_private_folder(root)
+    system.make_private_folder(folder)
 
 
 def other_disk_remedy(folder: Path) -> str:

@@ -54,9 +54,9 @@ def create_demo_files(root: Path | None) -> DemoFiles:
 
     Raises ConfigError if `root` is not empty or cannot be written.
     """
-    if root is None:
-        from geo_diloco.config import state_root
+    from geo_diloco.config.peer import make_own_folder, state_root
 
+    if root is None:
         base = state_root() / "demos"
         stamp = time.strftime("%Y%m%d-%H%M%S")
         candidates = [base / stamp, *(base / f"{stamp}-{n}" for n in range(2, 100))]
@@ -69,6 +69,7 @@ def create_demo_files(root: Path | None) -> DemoFiles:
         files.root.mkdir(parents=True, exist_ok=True)
         if any(files.root.iterdir()):
             raise ConfigError(f"--run-dir {files.root}: is not empty; choose a new or empty folder")
+        make_own_folder(files.root)
         files.logs.mkdir()
         files.bootstrap.mkdir()
     except OSError as exc:

@@ -16,6 +16,7 @@ from geo_diloco import system
 from geo_diloco.common.observability import printable
 from geo_diloco.common.relay_address import RELAYS_MAX, RelayAddress, parse_relays, relays_text
 from geo_diloco.config import state_root
+from geo_diloco.config.peer import make_own_folder
 from geo_diloco.errors import ConfigError, RunDirError
 from geo_diloco.runtime.storage.disk import atomic_write
 from geo_diloco.runtime.wire.group import AWAITED_MAX, GROUP_NAME, GroupInvite, MemberState, StandbyState
@@ -364,7 +365,7 @@ class GroupFolder:
     @contextmanager
     def _locked(self) -> Iterator[None]:
         try:
-            self.root.mkdir(parents=True, exist_ok=True)
+            make_own_folder(self.root)
             with (self.root / "edit.lock").open("ab") as file:
                 system.lock(file.fileno(), waits=True)
                 yield

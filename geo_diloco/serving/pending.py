@@ -13,6 +13,7 @@ from itertools import islice
 from pathlib import Path
 
 from geo_diloco.config import state_root
+from geo_diloco.config.peer import make_own_folder
 from geo_diloco.node.folder.rundir import RunDir, disk_failures, read_manifest
 from geo_diloco.planning.data_keys import source_path
 from geo_diloco.planning.request import RunRequest
@@ -70,7 +71,7 @@ class PendingRun:
         files = {each: list(_file_facts(each)) for each in sources}
         folder = state_root() / "finetunes"
         with disk_failures(folder):
-            folder.mkdir(parents=True, exist_ok=True)
+            make_own_folder(folder)
         self._pointer = folder / _digest([options, [files[each] for each in sources]])
         self.lock = self._pointer.with_suffix(".lock")
         self._command = command

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import errno
 import os
+import stat
 import struct
 import sys
 import time
@@ -59,6 +60,30 @@ def make_private(path: Path) -> None:
         windows.make_private(os.fspath(path))
     else:
         path.chmod(0o700 if path.is_dir() else 0o600)
+
+
+def make_private_folder(folder: Path) -> None:
+    """Create a folder that only this user can access, or close an existing one that is the user's own.
+
+    A folder is left as it is if it, or anything directly in it, belongs to somebody else, or if it is sticky like /tmp.
+    So is one on a file system without permissions.
+    """
+    folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+    with suppress(OSError):
+        if sys.platform == "win32" or _is_open_and_own(folder):
+            make_private(folder)
+
+
+def _is_open_and_own(folder: Path) -> bool:
+    assert sys.platform != "win32"
+    facts = folder.stat()
+    if not facts.st_mode & 0o077 or facts.st_mode & stat.S_ISVTX:
+        return False
+    owners = {facts.st_uid}
+    for entry in folder.iterdir():
+        with suppress(FileNotFoundError):
+            owners.add(entry.lstat().st_uid)
+    return owners == {os.geteuid()}
 
 
 def lock(handle: int, *, waits: bool = False) -> None:

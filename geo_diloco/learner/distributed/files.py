@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 import torch
 import torch.distributed as dist
 
+from geo_diloco import system
 from geo_diloco.errors import RunDirError
 from geo_diloco.learner.checkpoint.store import WaitForShards, seal_file
 from geo_diloco.learner.checkpoint.tensorfile import TensorSpans
@@ -216,7 +217,7 @@ def _is_shared(folder: Path, token: bytes) -> bool:
 
 def _make_empty(folder: Path) -> None:
     shutil.rmtree(folder, ignore_errors=True)
-    folder.mkdir(parents=True)
+    system.make_private_folder(folder)
 
 
 def _send_parts(folder: Path, parts: list[_FilePart], group: dist.ProcessGroup, held: _HeldError) -> None:

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any, BinaryIO
 from urllib.parse import parse_qsl
 
+from geo_diloco import system
 from geo_diloco.errors import BackupError, BlobError
 from geo_diloco.protocol.messages import BlobRef
 from geo_diloco.runtime.storage.disk import atomic_write
@@ -36,10 +37,11 @@ def parts_of(ref: BlobRef) -> dict[str, int]:
 class BackupLocation:
     """A folder or bucket. Raises BackupUnavailable if a request fails, and BlobError for bad data."""
 
-    def __init__(self, url: str, *, what: str = "backup location") -> None:
-        """`what` is its name in errors."""
+    def __init__(self, url: str, *, is_public: bool = False) -> None:
+        """A folder is for this user alone, unless it `is_public`."""
         self.url = url
-        self._what = what
+        self._is_public = is_public
+        self._what = "public location" if is_public else "backup location"
 
     @cached_property
     def _target(self) -> tuple[Any, str]:
@@ -87,6 +89,8 @@ class BackupLocation:
         """A file with a `content_type` is for a web server. A bucket sends that type, and lets caches keep the file."""
         with self._request("written", name) as (fs, path):
             if "local" in fs.protocol:  # fsspec does not sync local files
+                if not self._is_public:
+                    system.make_private_folder(Path(self._target[1]))
                 Path(path).parent.mkdir(parents=True, exist_ok=True)
                 atomic_write(Path(path), data, syncs=not content_type)
             elif "s3" in fs.protocol:  # `makedirs` would create a mistyped bucket

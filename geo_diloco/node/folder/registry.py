@@ -8,7 +8,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from geo_diloco import system
-from geo_diloco.config.peer import state_root
+from geo_diloco.config.peer import make_own_folder, state_root
 from geo_diloco.errors import ConfigError
 from geo_diloco.manifest import RunId
 
@@ -18,7 +18,7 @@ def register_folder(root: Path) -> None:
     with suppress(OSError, ConfigError):
         links, target = state_root() / "folders", root.resolve()
         if not target.is_relative_to((state_root() / "runs").resolve()):
-            links.mkdir(parents=True, exist_ok=True)
+            make_own_folder(links)
             for link in links.iterdir():
                 if not system.linked_folder(link).exists():
                     link.unlink(missing_ok=True)

@@ -21,7 +21,7 @@ from pathlib import Path
 from geo_diloco import system
 from geo_diloco.common.rotation import closed_segments
 from geo_diloco.config import default_root, manifest_from_bytes
-from geo_diloco.config.peer import other_disk_remedy
+from geo_diloco.config.peer import make_own_folder, other_disk_remedy
 from geo_diloco.errors import ManifestError, RemoteProtocolError, RunDirError
 from geo_diloco.manifest import PeerId, RunId, RunManifest, run_id_from_bytes
 from geo_diloco.protocol.messages import Snapshot
@@ -321,7 +321,7 @@ def disk_failures(root: Path) -> Iterator[None]:
 def hold(root: Path) -> RunDir:
     """Create the folder if necessary and lock it. Raises RunDirError if it is in use or not writable."""
     try:
-        root.mkdir(parents=True, exist_ok=True)
+        make_own_folder(root)
         RunDir(root).check_kinds()
         handle = system.open_descriptor(root / "lock", os.O_RDWR | os.O_CREAT, 0o644)
     except OSError as exc:

@@ -8,6 +8,7 @@ from pathlib import Path
 import tomli_w
 
 from geo_diloco.config import PeerConfig, state_root
+from geo_diloco.config.peer import make_own_folder
 from geo_diloco.errors import ConfigError
 from geo_diloco.runtime.storage.disk import atomic_write
 from geo_diloco.system import autostart
@@ -30,7 +31,7 @@ class LoginEntry:
         settings = config.model_dump(mode="json", exclude_unset=True, exclude_none=True) | paths
         arguments = ["-P", "-m", "geo_diloco", "join", str(self.invite_file), "--config", str(self.settings_file)]
         try:
-            self.invite_file.parent.mkdir(parents=True, exist_ok=True)
+            make_own_folder(self.invite_file.parent)
             atomic_write(self.invite_file, f"{invite}\n".encode(), mode=0o600)
             atomic_write(self.settings_file, tomli_w.dumps(settings).encode(), mode=0o600)
             return autostart.add(self.name, [*arguments, *flags])

@@ -49,7 +49,7 @@ class PublicLocation:
 
     def __init__(self, url: str) -> None:
         self.url = url
-        self._store = BackupLocation(url, what="public location")
+        self._store = BackupLocation(url, is_public=True)
 
     @staticmethod
     def mark_of(run: RunId) -> str:

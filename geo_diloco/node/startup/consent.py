@@ -10,6 +10,7 @@ from contextlib import suppress
 
 from geo_diloco.common.confinement import LentFolder
 from geo_diloco.config import PeerConfig, default_root
+from geo_diloco.config.peer import make_own_folder
 from geo_diloco.manifest import RunId
 from geo_diloco.node.folder.finished import folders_of
 from geo_diloco.node.folder.rundir import RunDir
@@ -23,7 +24,7 @@ _MEMBER_FILE = "member"
 def record_founder(run: RunId) -> None:
     """Let the founder's other peers on this machine trust the manifest, wherever their folders are."""
     with suppress(OSError):
-        default_root(run).mkdir(parents=True, exist_ok=True)
+        make_own_folder(default_root(run))
         atomic_write(default_root(run) / _FILE, _YES)
 
 
