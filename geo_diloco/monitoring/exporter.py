@@ -14,7 +14,7 @@ from prometheus_client import ProcessCollector, generate_latest
 from geo_diloco.config.listen import split_listen
 from geo_diloco.errors import ConfigError
 from geo_diloco.monitoring.metrics import StatusCollector
-from geo_diloco.runtime.server.responses import server_logger
+from geo_diloco.runtime.server.responses import refuse_rebinding, server_logger
 from geo_diloco.runtime.wire.status import RunStatus
 from geo_diloco.runtime.wire.urls import host_port
 
@@ -62,6 +62,7 @@ class MetricsServer:
             await self._runner.cleanup()
 
     async def _scrape(self, request: web.Request) -> web.Response:
+        refuse_rebinding(request)
         async with self._lock:
             if time.monotonic() - self._rendered_at >= CACHE_S:
                 self._body = await asyncio.to_thread(self._render, self._status())

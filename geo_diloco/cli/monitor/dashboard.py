@@ -35,7 +35,7 @@ def dashboard(
 ) -> None:
     """Show a running or finished run in the browser.
 
-    The page is read-only and has no login. Press Ctrl-C to stop serving it.
+    The page is read-only, and its address holds a secret. Press Ctrl-C to stop serving it.
     """
     from geo_diloco.runtime.wire.invite import parse_folder_or_invite
 
@@ -45,7 +45,7 @@ def dashboard(
             raise ConfigError(f"--allow-host {name[:60]!r}: wanted one host name with no port, such as run.example.org")
     with suppress(KeyboardInterrupt), _create("--listen", listen, allowed_hosts or ()) as page:
         page.watch(place, contacts or ())
-        _announce(page, err=False)
+        options.say(f"dashboard: {page.server.url}")
         while True:
             time.sleep(3600)  # on Windows, Ctrl-C interrupts a sleep but not a wait for a lock
 
@@ -57,7 +57,7 @@ def optional_dashboard(enabled: bool, listen: str | None) -> Iterator[Dashboard 
         yield None
         return
     with _create("--dashboard-listen", listen, ()) as page:
-        _announce(page, err=True)  # standard output may be JSON
+        options.say(f"dashboard: {page.server.url}", err=True)  # standard output may be JSON
         yield page
 
 
@@ -70,9 +70,3 @@ def _create(flag: str, listen: str | None, allowed_hosts: Sequence[str]) -> Dash
     except ValueError as exc:
         raise ConfigError(f"{flag} {listen!r:.60}: {exc}") from exc
     return Dashboard(address, allowed_hosts)
-
-
-def _announce(page: Dashboard, *, err: bool) -> None:
-    options.say(f"dashboard: {page.server.url}", err=err)
-    if page.server.is_exposed:
-        options.say("warning: the dashboard has no login; anyone who reaches its port sees the run's status", err=True)

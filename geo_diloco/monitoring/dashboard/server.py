@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ipaddress
+import secrets
 import socket
 from collections.abc import AsyncIterator, Callable, Collection
 from contextlib import asynccontextmanager, suppress
@@ -14,7 +15,7 @@ from aiohttp import web
 from geo_diloco.errors import ConfigError
 from geo_diloco.monitoring.dashboard.payload import page_json
 from geo_diloco.monitoring.health import Observation
-from geo_diloco.runtime.server.responses import server_logger
+from geo_diloco.runtime.server.responses import names_foreign_host, server_logger
 
 DEFAULT_PORT = 31380
 _CONTENT_TYPES = {".html": "text/html", ".css": "text/css", ".js": "text/javascript", ".svg": "image/svg+xml"}
@@ -34,6 +35,7 @@ class DashboardServer:
     """Holds a bound socket, so that a bad address is reported before a run starts.
 
     Without `address`, it uses the default port on loopback, or any free port if that is busy. Raises ConfigError.
+    `url` holds a secret, because every account on this machine can reach the port.
     """
 
     def __init__(self, address: tuple[str, int] | None = None, allowed_hosts: Collection[str] = ()) -> None:
@@ -41,34 +43,34 @@ class DashboardServer:
         self._socket = _listen(address)
         host, port = self._socket.getsockname()[:2]
         ip = ipaddress.ip_address(host)
-        self.is_exposed = not ip.is_loopback
-        names = {"localhost", *allowed_hosts, address[0] if address else host}
-        if self.is_exposed:
-            names.add(socket.gethostname())
-        self._names = {name.lower() for name in names}
+        self._names = {name.lower() for name in (*allowed_hosts, address[0] if address else host)}
+        self._secret = secrets.token_hex(16)
         shown = "localhost" if ip.is_unspecified else f"[{host}]" if ip.version == 6 else host
-        self.url = f"http://{shown}:{port}/"
+        self.url = f"http://{shown}:{port}/{self._secret}/"
 
     @asynccontextmanager
     async def serving(self, source: Callable[[], Observation]) -> AsyncIterator[None]:
         """Answer requests inside the block. `source` must not block."""
 
         async def respond(request: web.Request) -> web.StreamResponse:
-            if not self._accepts_host(request):
+            if names_foreign_host(request, self._names):
                 text = "Unknown host name. Use the IP address, or run `geo-diloco dashboard --allow-host NAME`.\n"
                 return web.Response(status=421, text=text, headers=_HEADERS)
-            name = request.match_info["name"] or "index.html"
+            secret, has_slash, name = request.match_info["path"].partition("/")
+            if not (has_slash and secret.isascii() and secrets.compare_digest(secret, self._secret)):
+                text = "Open the whole address that the command has printed. It changes with each start.\n"
+                raise web.HTTPNotFound(text=text, headers=_HEADERS)
             if name == "status.json":
                 response = web.json_response(text=page_json(source()), headers=_HEADERS | {"Cache-Control": "no-store"})
                 response.enable_compression()
                 return response
-            if (path := self._files.get(name)) is None:
+            if (path := self._files.get(name or "index.html")) is None:
                 raise web.HTTPNotFound(headers=_HEADERS)
             content_type = f"{_CONTENT_TYPES[path.suffix]}; charset=utf-8"
             return web.FileResponse(path, headers=_HEADERS | {"Content-Type": content_type})
 
         app = web.Application()
-        app.router.add_get("/{name:.*}", respond)
+        app.router.add_get("/{path:.*}", respond)
         runner = web.AppRunner(
             app, access_log=None, logger=server_logger(), shutdown_timeout=0.25, keepalive_timeout=30
         )
@@ -78,14 +80,6 @@ class DashboardServer:
             yield
         finally:
             await runner.cleanup()
-
-    def _accepts_host(self, request: web.Request) -> bool:
-        """Refuse unknown names, which a web site could point at this machine (DNS rebinding). IP addresses are safe."""
-        try:
-            host = request.url.raw_host or ""
-            return host.lower() in self._names or ipaddress.ip_address(host) is not None
-        except ValueError:
-            return False
 
 
 def _static_files() -> dict[str, Path]:

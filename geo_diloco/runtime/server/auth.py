@@ -6,6 +6,7 @@ import asyncio
 import secrets
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable
+from urllib.parse import urlsplit
 
 from aiohttp import web
 
@@ -13,7 +14,7 @@ from geo_diloco.errors import RemoteProtocolError
 from geo_diloco.manifest import PeerId
 from geo_diloco.protocol.access import Rights
 from geo_diloco.runtime.net.access import AccessControl, AccessDenied, Recheck
-from geo_diloco.runtime.server.responses import Refusal
+from geo_diloco.runtime.server.responses import Refusal, refuse_rebinding
 from geo_diloco.runtime.server.routes import CONTROL, ROUTES, RouteRule
 from geo_diloco.runtime.wire.authorization import DENIAL_HEADER, SCHEME, Authorization
 
@@ -109,6 +110,9 @@ class Authenticator:
         except Refusal:
             if not is_public:
                 raise
+        if not request.secure and rights_of(request) is None:  # no browser accepts a peer's certificate
+            announced = urlsplit("//" + self.address.removeprefix("https://"))
+            refuse_rebinding(request, [announced.hostname or "localhost"])
         if is_public or route is CONTROL or (rights := rights_of(request)) is None:
             return await handler(request)
         recheck = Recheck(lambda: self.check(request, rights.peer, route), lambda _: _abort(request.transport))

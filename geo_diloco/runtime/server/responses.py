@@ -6,12 +6,14 @@ Sizes are checked here because aiohttp does not do it. An error response is `{"e
 from __future__ import annotations
 
 import asyncio
+import ipaddress
 import json
 import logging
 import math
 import re
+import socket
 import traceback
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Collection
 
 from aiohttp import ClientPayloadError, web
 from aiohttp.http_exceptions import HttpProcessingError
@@ -181,3 +183,29 @@ def number(text: str, name: str) -> int:
     if not _NUMBER.fullmatch(text):
         raise Refusal(400, "bad-number", f"{name}={text[:40]!r} is not a whole number")
     return int(text)
+
+
+def names_foreign_host(request: web.Request, own_names: Collection[str] = ()) -> bool:
+    """Return whether the request is for a name that a web site could have pointed at this machine (DNS rebinding).
+
+    No site can have an IP address or a name without a dot. `own_names` are in lower case.
+    """
+    try:
+        host = (request.url.raw_host or "").lower()
+    except ValueError:
+        return True
+    if host in own_names or host == socket.gethostname().lower() or (host and "." not in host):
+        return False
+    try:
+        ipaddress.ip_address(host)
+    except ValueError:
+        return True
+    return False
+
+
+def refuse_rebinding(request: web.Request, own_names: Collection[str] = ()) -> None:
+    """Keep web pages from reading a server on loopback, which only this machine is meant to reach."""
+    local = request.get_extra_info("sockname")
+    is_on_loopback = isinstance(local, tuple) and ipaddress.ip_address(local[0]).is_loopback
+    if is_on_loopback and names_foreign_host(request, own_names):
+        raise web.HTTPMisdirectedRequest(text="Unknown host name. Use the IP address, or localhost.\n")

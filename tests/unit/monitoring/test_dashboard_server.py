@@ -27,9 +27,10 @@ def page():
         yield page
 
 
-def request(page, path="/", method="GET", **headers):
+def request(page, path="/", method="GET", *, prefix=None, **headers):
+    prefix = URL(page.server.url).path.rstrip("/") if prefix is None else prefix
     with closing(http.client.HTTPConnection("127.0.0.1", URL(page.server.url).port)) as connection:
-        connection.request(method, path, headers=headers)
+        connection.request(method, prefix + path, headers=headers)
         response = connection.getresponse()
         return response.status, response.headers, response.read()
 
@@ -39,6 +40,13 @@ def test_only_known_host_names_are_served(page):
         assert request(page, "/status.json", Host=host)[0] == 200
     for host in ("other.example", "localhost.other.example", "127.0.0.1.other.example:80", "[", ""):
         assert request(page, "/status.json", Host=host)[0] in (400, 421)
+
+
+def test_nothing_is_served_without_the_secret_in_the_address(page):
+    with Dashboard(("127.0.0.1", 0)) as other:
+        others = URL(other.server.url).path.rstrip("/")
+    for prefix in ("", "/", "/%C3%A9", others):
+        assert {request(page, path, prefix=prefix)[0] for path in ("/", "/status.json", "/main.js")} == {404}
 
 
 def test_only_the_page_is_served_and_only_for_reading(page):
@@ -54,7 +62,7 @@ def test_a_busy_port_is_an_error_only_if_it_was_chosen(monkeypatch):
         port = busy.getsockname()[1]
         monkeypatch.setattr(server, "DEFAULT_PORT", port)
         with optional_dashboard(True, None) as page:
-            assert request(page)[0] == 200 and not page.server.is_exposed
+            assert request(page)[0] == 200 and URL(page.server.url).host == "127.0.0.1"
         with pytest.raises(ConfigError, match="already in use"), optional_dashboard(False, str(port)):
             pass
 
