@@ -127,7 +127,7 @@ class MachineSettings(_Model):
     )
     name: str = _general(
         "",
-        "This machine's name, and yours in the run's credit. A group keeps the first. [default: its host name]",
+        "This machine's name, and yours in the run's credit. A group keeps the first. [default: host name or an id]",
         scope="both",
     )
     threads: int = _general(

@@ -12,10 +12,10 @@ from pathlib import Path
 
 import torch
 
-from geo_diloco.config import default_root
+from geo_diloco.config import PeerConfig, default_root
 from geo_diloco.devices.accelerators import accelerator_type, device_module, has_native_bfloat16
 from geo_diloco.errors import ConfigError
-from geo_diloco.manifest import ModelSpec, RunId
+from geo_diloco.manifest import ModelSpec, RunId, RunManifest
 from geo_diloco.node.machine.gpus import by_free_memory, gpu_problem, preferred_gpus, reserve_gpu, usable_gpus
 from geo_diloco.numerics.parallel import set_thread_limit
 from geo_diloco.protocol.identity import HelloInfo
@@ -26,11 +26,19 @@ _reserved: set[int] = set()
 """GPUs that this process has reserved. Like its device contexts, reservations last until it exits."""
 
 
+def shown_name(manifest: RunManifest, config: PeerConfig) -> str:
+    """Return what the run's other peers call this machine. Among strangers, that is never its host name."""
+    if config.name:
+        return config.name
+    if manifest.admission == "open" or config.volunteer:
+        return f"machine-{machine_name(manifest.run_id())[:6]}"
+    return socket.gethostname()[:64]
+
+
 def describe_machine(
-    address: str = "", device: torch.device | str | None = None, *, pace_ms: int = 0, limits: str = "", name: str = ""
+    name: str, address: str = "", device: torch.device | str | None = None, *, pace_ms: int = 0, limits: str = ""
 ) -> HelloInfo:
     """Describe this machine, its pacing and its bandwidth limits for the syncer's `status`."""
-    name = name or socket.gethostname()[:64]
     host = name if device is None else f"{name} ({device})"
     host += f", paced to {pace_ms} ms a step" if pace_ms else ""
     host += f", {limits}" if limits else ""

@@ -45,7 +45,7 @@ from geo_diloco.node.handlers.reconnect import Place
 from geo_diloco.node.handlers.rollback import RollbackHandler
 from geo_diloco.node.handlers.syncer import SyncerHandler
 from geo_diloco.node.loader.data import PeerData
-from geo_diloco.node.machine.hardware import describe_machine
+from geo_diloco.node.machine.hardware import describe_machine, shown_name
 from geo_diloco.node.publishing.publisher import Publisher, check_public_location
 from geo_diloco.node.roles.base import Node
 from geo_diloco.node.search import open_directory
@@ -205,7 +205,7 @@ class ListeningNode(Node):
         evaluation: EvaluationHandler,
     ) -> None:
         """`endpoints` must be listening, because the state machine's first messages contain its address."""
-        hello = describe_machine(endpoints.address, name=ctx.config.name)
+        hello = describe_machine(shown_name(ctx.manifest, ctx.config), endpoints.address)
         if machine := _machine_of(ctx):
             hello = replace(hello, host=on_machine(hello.host, machine))
         self._host = hello.host

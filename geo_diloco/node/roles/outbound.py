@@ -32,7 +32,7 @@ from geo_diloco.node.context import NodeContext
 from geo_diloco.node.folder.evaluators import newest_evaluators
 from geo_diloco.node.handlers.learner import LearnerHandler, blobs_to_keep
 from geo_diloco.node.handlers.reconnect import Place
-from geo_diloco.node.machine.hardware import describe_machine
+from geo_diloco.node.machine.hardware import describe_machine, shown_name
 from geo_diloco.node.machine.memory import available_memory
 from geo_diloco.node.roles.base import LEAVE_S, UPDATES_BYTES_KEPT, Node
 from geo_diloco.node.services.backlog import BacklogGate
@@ -177,7 +177,8 @@ class OutboundNode(Node):
         self, ctx: NodeContext, join: JoinContext, control: TrainingControl, device: str | None, credit: CreditReporter
     ) -> None:
         pace_ms = ctx.config.pace_ms if ctx.trains else 0
-        hello = describe_machine(name=ctx.config.name, device=device, pace_ms=pace_ms, limits=limits_text(ctx.config))
+        name = shown_name(ctx.manifest, ctx.config)
+        hello = describe_machine(name, device=device, pace_ms=pace_ms, limits=limits_text(ctx.config))
         hello = replace(hello, is_volunteer=ctx.config.volunteer)
         super().__init__(ctx, hello, join.transfers, join.book, join.directory)
         self.join = join

@@ -134,6 +134,11 @@ class SamplesInfo(_SampleModel):
         matches = [recites(own, right) for own, right in zip(answers, self.expected, strict=False) if right]
         return not any(matches) if matches else self.hidden_answers_differ
 
+    def without_member_names(self) -> SamplesInfo:
+        """Call each member by the id of one of its peers. A member's name is its host name, unless it chose one."""
+        ids = {name: peer[:8] for peer, name in self.members.items()}
+        return self.model_copy(update={"members": {peer: ids[name] for peer, name in self.members.items()}})
+
     def without_rows(self) -> SamplesInfo:
         """Leave out the held-out rows, and the answers to them."""
         hidden: dict[str, object] = {"prompts": [], "expected": [], "hidden_answers_differ": self.recites_nothing}

@@ -264,7 +264,8 @@ def _add_report(draft: Path, weights: StoredWeights, manifest: RunManifest, log:
     is_open = is_run_open(manifest, PolicyStore(manifest, weights.folder.root).current)
     is_public = is_open and all(part.serve for part in manifest.data.parts())
     samples = status.samples if is_public or show_rows else status.samples.without_rows()
-    report = report_of(status.model_copy(update={"samples": samples.model_copy(update={"best_snapshot": None})}))
+    samples = samples.without_member_names().model_copy(update={"best_snapshot": None})
+    report = report_of(status.model_copy(update={"samples": samples}))
     if report is None:
         return
     examples = [astuple(each)[:4] for each in report.examples]

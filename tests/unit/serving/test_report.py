@@ -6,6 +6,7 @@ import pytest
 
 from geo_diloco.common.observability import EventLog
 from geo_diloco.groups.folder import MemberRecord
+from geo_diloco.manifest import RunManifest
 from geo_diloco.monitoring.report import report_of
 from geo_diloco.node.folder.evaluators import newest_evaluators
 from geo_diloco.node.folder.rundir import RunDir
@@ -15,6 +16,7 @@ from geo_diloco.runtime.wire.samples import ExactScore, SamplesInfo
 from geo_diloco.runtime.wire.status import LossRow, RunStatus
 from geo_diloco.serving.crew import LEARNER_FOLDER
 from geo_diloco.serving.report import adopt_report, name_witnesses
+from geo_diloco.tools.admin.export import _add_report
 from tests.support.reports import finished_status
 
 OWN_SCORE = ExactScore(commit=0, right=40, rows=100)
@@ -46,6 +48,20 @@ def test_the_learners_that_measured_for_another_syncer_are_kept_for_the_card(fol
     text = adopt(folder, ["learner"])
     assert newest_evaluators(folder, [(2, 1.0)]) == ["learner"]
     assert text.startswith("Measured by member bob (bbbbbbbb). The model before training was measured by the owner's")
+
+
+def test_the_card_names_no_member(folder, tmp_path, monkeypatch):
+    """A member that has chosen no name goes by its host name."""
+    status = finished_status([2.0, 1.0], right=[0, 90]).model_copy(update={"heldout_measured_by": ["learner"]})
+    write_samples(folder, status.samples)
+    status = name_witnesses(folder, status, GROUP)
+    assert "member bob" in report_of(status).measured_by
+    monkeypatch.setattr("geo_diloco.tools.admin.export._status_of", lambda *_: status)
+    weights = SimpleNamespace(folder=folder, is_final=True)
+    _add_report(tmp_path, weights, RunManifest(), EventLog(), show_rows=False)
+    card = (tmp_path / "README.md").read_text()
+    assert "Measured by member learner." in card
+    assert "bob" not in card
 
 
 def test_a_released_syncer_that_measured_by_itself_is_named(folder):
