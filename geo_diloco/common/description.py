@@ -10,7 +10,7 @@ import json
 from collections.abc import Mapping
 from typing import Any
 
-from geo_diloco.errors import ModelError, RemoteProtocolError
+from geo_diloco.errors import DataError, ModelError, RemoteProtocolError
 
 Description = dict[str, dict[str, Any]]
 
@@ -22,6 +22,7 @@ MODEL_PARTS = ("config", "problem", "generation", "tokenizer", "processor", "emb
 PARTS = (*MODEL_PARTS, "wrapper", "data")
 _UNCHANGED = "as in the run's initial model"
 _SHOWN_MAX = 3
+_OWN_DATA = "if each machine has its own part of the data, pass own_data=True to attach_trainer or sampler"
 
 
 def description_bytes(description: Description) -> bytes:
@@ -70,7 +71,7 @@ def _difference(part: str, key: str, here: str, there: str) -> str:
 
 
 def check_agreement(own: Description, run: Description) -> None:
-    """Raise ModelError if a script's model means something else than the run's."""
+    """Raise ModelError if a script's model means something else than the run's, and DataError for its rows."""
     if differences := model_differences(own, run):
         more = len(differences) - _SHOWN_MAX
         listed = ", and ".join(differences[:_SHOWN_MAX]) + (f", and {more} more" if more > 0 else "")
@@ -78,25 +79,37 @@ def check_agreement(own: Description, run: Description) -> None:
             f"this script's model is not the one that the run's first learner described: {listed}",
             remedy="give this script the run's values, or found a new run for it",
         )
+    if "data" in own and "data" in run:
+        _check_rows(own["data"], run["data"])
 
 
-def data_warning(own: Description, run: Description) -> str | None:
-    """Return how a script's data or length differs from the first learner's, if it does."""
-    here = own.get("data", {})
-    there = run.get("data", {})
+def _check_rows(here: Mapping[str, Any], there: Mapping[str, Any]) -> None:
+    if "reader" in here and here["reader"] != there.get("reader"):
+        raise DataError(
+            "the run cannot divide a stream or a custom sampler's rows, so this learner would train on the same rows "
+            "as the first one",
+            remedy=f"use a data set with a length and the default sampler; {_OWN_DATA}",
+        )
     differs = {key for key in here.keys() & there.keys() if here[key] != there[key]}
     if "rows" in differs:
         problem = f"this script's data set has {here['rows']!r:.20} rows, and the first learner's {there['rows']!r:.20}"
     elif "digest" in differs:
         problem = "this script's rows, or their order, differ from the first learner's"
-    elif "samples" in differs:
-        return (
-            f"alone, this script would train {here['samples']!r:.20} samples, and the first learner's "
-            f"{there['samples']!r:.20}; the run takes the median, so give all scripts the same epochs or steps"
-        )
     else:
+        return
+    raise DataError(
+        f"{problem}, so one learner would train on the rows that another evaluates",
+        remedy=f"use the same files, and give every shuffle and split a seed; {_OWN_DATA}",
+    )
+
+
+def data_warning(own: Description, run: Description) -> str | None:
+    """Return how a script's length differs from the first learner's, if it does."""
+    here = own.get("data", {}).get("samples")
+    there = run.get("data", {}).get("samples")
+    if here is None or there is None or here == there:
         return None
     return (
-        f"{problem}, so one learner may train on the rows that another evaluates; unless each machine has its own "
-        "data, use the same files, and give every shuffle and split a seed"
+        f"alone, this script would train {here!r:.20} samples, and the first learner's {there!r:.20}; the run takes "
+        "the median, so give all scripts the same epochs or steps"
     )

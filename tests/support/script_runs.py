@@ -42,9 +42,9 @@ def start(manifest, folder, **settings):
     return geo_diloco.found(geo_diloco.load_manifest(manifest), run_dir=folder, port=0, **settings)
 
 
-def train_in(invite, trainer, **settings):
+def train_in(invite, trainer, own_data=False, **settings):
     """Run the two lines and `train`, and return the peer's log."""
     peer = geo_diloco.join(invite, **settings)
-    peer.attach_trainer(trainer)
+    peer.attach_trainer(trainer, own_data=own_data)
     trainer.train()
     return (peer.run_dir / "log.jsonl").read_text()

@@ -16,7 +16,7 @@ from geo_diloco.errors import UserError
 from geo_diloco.learner.integrations.rows import divide_loader
 from geo_diloco.learner.integrations.schedules import OWN_LOOP_SCHEDULE, ScriptSchedule
 from geo_diloco.learner.integrations.skips import SkipLimit, was_skipped
-from geo_diloco.learner.integrations.workload import UNDIVIDED, ScriptPeer, SharedWorkload
+from geo_diloco.learner.integrations.workload import ScriptPeer, SharedWorkload
 from geo_diloco.learner.step import Learner
 from geo_diloco.models.script_model import part_with_layout
 from geo_diloco.numerics.fragments import Layout
@@ -74,7 +74,6 @@ class LightningHooks:
         indices = divide_loader(loader, self._peer.take_rows)
         accumulated = trainer.accumulate_grad_batches
         if indices is None:
-            self.learner.warn("data", UNDIVIDED)
             step_samples = Fraction((getattr(loader, "batch_size", None) or 1) * accumulated)
         else:
             step_samples = Fraction(len(indices), math.ceil(len(loader) / accumulated))
@@ -85,8 +84,8 @@ class LightningHooks:
         self._workload = SharedWorkload(
             self.learner, self._peer.script, rows=rows, step_samples=step_samples, steps=steps
         )
+        self._peer.state_data(getattr(loader, "dataset", None), indices, self._workload.own_samples)
         self._workload.declare()
-        self._peer.state(self._workload.description(getattr(loader, "dataset", None), indices))
         self._take_over_schedulers(trainer, steps)
         self.learner.carry_out_orders()
         self._schedule.move_to(self._workload.progress)

@@ -20,7 +20,7 @@ from geo_diloco.learner.integrations.meter import StepMeter, TokenCount
 from geo_diloco.learner.integrations.rows import divide_loader
 from geo_diloco.learner.integrations.schedules import SchedulerState, ScriptSchedule
 from geo_diloco.learner.integrations.skips import SkipLimit, was_skipped
-from geo_diloco.learner.integrations.workload import UNDIVIDED, ScriptPeer, SharedWorkload
+from geo_diloco.learner.integrations.workload import ScriptPeer, SharedWorkload
 from geo_diloco.learner.step import Learner
 
 _NOT_METRICS = ("epoch", "num_tokens", "total_flos", "_runtime", "_per_second")
@@ -208,11 +208,8 @@ class ScriptRunCallback(LearnerCallback):
     def _begin_counting(self, args: TrainingArguments, state: TrainerState, parts: dict[str, Any]) -> None:
         loader = parts["train_dataloader"]
         indices = divide_loader(loader, self._peer.take_rows)
-        if indices is None:
-            self.learner.warn("data", UNDIVIDED)
-            rows = len(loader.dataset) if isinstance(loader.dataset, Sized) else 0
-        else:
-            rows = len(indices)
+        counted = loader.dataset if indices is None else indices
+        rows = len(counted) if isinstance(counted, Sized) else 0
         accumulated = args.gradient_accumulation_steps
         if rows:
             step_samples = Fraction(rows, math.ceil(len(loader) / accumulated))
@@ -222,8 +219,8 @@ class ScriptRunCallback(LearnerCallback):
         self._workload = SharedWorkload(
             self.learner, self._peer.script, rows=rows, step_samples=step_samples, steps=state.max_steps
         )
+        self._peer.state_data(loader.dataset, indices, self._workload.own_samples)
         self._workload.declare(self._steps_per_report)
-        self._peer.state(self._workload.description(loader.dataset, indices))
 
     def _count_update(self) -> None:
         self._workload.count_step()

@@ -18,10 +18,6 @@ from geo_diloco.manifest import ScriptSpec
 
 MILESTONES_MIN = 5
 """A learner of a large fleet may never complete an epoch, so it also evaluates after each such part of the run."""
-UNDIVIDED = (
-    "the run cannot divide a stream or a custom sampler's rows, so learners may train on the same ones; use a data set "
-    "with a length and the default sampler, or give each machine its own part"
-)
 
 
 @dataclass(frozen=True)
@@ -33,6 +29,17 @@ class ScriptPeer:
     take_rows: TakeRows
     state: Callable[[Description], None]
     device: torch.device
+    peer_id: Callable[[], str]
+    has_own_data: bool
+
+    def state_data(self, dataset: object, indices: Sequence[int] | None, samples: int) -> None:
+        """Let the run compare the learners' data. Without `indices` it cannot divide them, and takes one reader."""
+        if self.has_own_data:
+            return
+        if indices is None:
+            self.state({"data": {"reader": self.peer_id()}})
+        else:
+            self.state(describe_data(dataset, indices, samples))
 
 
 class SharedWorkload:
@@ -55,9 +62,10 @@ class SharedWorkload:
     def declare(self, steps_per_report: int = 1) -> None:
         self._learner._declare_workload(**self._declared, step_samples=_nearest(steps_per_report * self._step_samples))
 
-    def description(self, dataset: object, indices: Sequence[int] | None) -> Description:
-        """Return what learners compare of their data. Rows that the run does not divide are meant to differ."""
-        return describe_data(dataset, indices, self._declared["samples"]) if indices is not None else {}
+    @property
+    def own_samples(self) -> int:
+        """The samples that the script would train on alone, or 0 if that is unknown."""
+        return self._declared["samples"]
 
     @property
     def progress(self) -> float:

@@ -26,7 +26,6 @@ from geo_diloco.errors import UserError
 from geo_diloco.learner.evaluation.heldout import Evaluator
 from geo_diloco.learner.evaluation.samples import ReportSampler
 from geo_diloco.learner.integrations.dataset import PeerDataset
-from geo_diloco.learner.integrations.fingerprint import describe_data
 from geo_diloco.learner.integrations.hooks import LossGetter, StepHooks, TrainingFinished, unwrap_optimizers
 from geo_diloco.learner.integrations.lightning import LightningHooks, lightning_callback_class
 from geo_diloco.learner.integrations.meter import StepMeter, TokenCount
@@ -478,7 +477,7 @@ class Peer:
             return trainer.LearnerCallback(self.learner, tokens, self.device)
         return trainer.ScriptRunCallback(self._script_peer("trainer_callback"))
 
-    def attach_trainer(self, trainer: Any) -> None:
+    def attach_trainer(self, trainer: Any, *, own_data: bool = False) -> None:
         """Make a trainer of transformers, TRL or Lightning this peer's learner, in a run from `init --script`.
 
         The trainer then reads this learner's part of its data set, reports what it logs, and trains until the run ends.
@@ -486,6 +485,8 @@ class Peer:
 
         Args:
             trainer: A `transformers.Trainer`, a subclass such as `GRPOTrainer`, or a `lightning.Trainer`.
+            own_data: Whether this machine has its own part of the data. Otherwise `train` raises DataError if its rows
+                differ from the first learner's, or if the run cannot divide them between several learners.
 
         Raises:
             UserError: If the run is not a script run, or `trainer` is none of these.
@@ -496,7 +497,7 @@ class Peer:
             trainer.train()
             ```
         """
-        peer = self._script_peer("attach_trainer")
+        peer = self._script_peer("attach_trainer", own_data=own_data)
         spec = self.manifest.model
         if (callback_class := lightning_callback_class(trainer)) is not None:
             others = [each for each in trainer.callbacks if not isinstance(each, LightningHooks)]
@@ -518,7 +519,7 @@ class Peer:
                 "for your own loop, call peer.attach(model, optimizer)"
             )
 
-    def sampler(self, dataset: Sized) -> Sampler[int]:
+    def sampler(self, dataset: Sized, *, own_data: bool = False) -> Sampler[int]:
         """Return a sampler of this learner's rows, for your own loop in a run from `init --script`.
 
         Call `learner` or `attach` first. Every learner must have the same data set. With `init --epochs`, its size
@@ -526,6 +527,7 @@ class Peer:
 
         Args:
             dataset: Any data set with a length, such as a `datasets.Dataset`.
+            own_data: Whether this machine has its own part of the data, which need not equal the others'.
 
         Returns:
             A sampler for a `DataLoader`. Each pass yields this rank's next `len(dataset)` rows, so loop over it until
@@ -533,19 +535,20 @@ class Peer:
 
         Raises:
             UserError: If the run is not a script run, the peer has no learner, or the data set has no rows.
+            DataError: If the rows differ from the first learner's.
 
         Example:
             ```python
             loader = DataLoader(dataset, batch_size=32, sampler=peer.sampler(dataset))
             ```
         """
-        self._script_peer("sampler")
+        script_peer = self._script_peer("sampler", own_data=own_data)
         if self._learner is None:
             raise UserError("call peer.learner or peer.attach before peer.sampler: only learners get data")
         if not isinstance(dataset, Sized) or not len(dataset):
             raise UserError("peer.sampler needs a data set with a length and at least one row")
+        script_peer.state_data(dataset, range(len(dataset)), 0)
         self._learner._declare_workload(rows=len(dataset), samples=0, step_samples=0)
-        self._script.state(describe_data(dataset, range(len(dataset)), 0))
         if any("initial_lr" in group for each in self._learner.optimizers for group in each.param_groups):
             self._learner.warn("schedule", OWN_LOOP_SCHEDULE)
 
@@ -554,13 +557,15 @@ class Peer:
 
         return LeasedSampler(SequentialSampler(dataset), take_own)
 
-    def _script_peer(self, call: str) -> ScriptPeer:
+    def _script_peer(self, call: str, *, own_data: bool = False) -> ScriptPeer:
         if self.manifest.script is None:
             raise UserError(
                 f"peer.{call} needs a run from `geo-diloco init --script`; in this run, use peer.trainer_callback() or "
                 "peer.attach"
             )
-        return ScriptPeer(self.learner, self.manifest.script, self._take_rows, self._script.state, self.device)
+        spec = self.manifest.script
+        script = self._script
+        return ScriptPeer(self.learner, spec, self._take_rows, script.state, self.device, script.peer_id, own_data)
 
     def _leaving_after(self, train: Callable[..., Any]) -> Callable[..., Any]:
         """Wrap a trainer's method. A notebook's cell may have left the wrapper of an earlier peer."""

@@ -41,6 +41,11 @@ class ScriptDescriber:
             )
         return parts
 
+    def peer_id(self) -> str:
+        """Return this peer's id, once it has a learner. It is empty on the other ranks."""
+        node = self._session.node
+        return "" if node is None else node.ctx.identity.peer_id
+
     def state(self, parts: Description) -> None:
         """Tell the run. Raises ModelError if it has other values."""
         node = self._session.node

@@ -9,7 +9,7 @@ import torch
 import transformers
 
 import geo_diloco
-from geo_diloco.errors import LayoutError, ModelError
+from geo_diloco.errors import DataError, LayoutError, ModelError
 from geo_diloco.node import restore
 from tests.support.script_runs import command, script_run, start, train_in
 from tests.support.script_tasks import TEXTS, arguments, classifier, names, save_encoder, tagger
@@ -124,18 +124,45 @@ def test_a_learner_that_is_alone_may_correct_its_script_until_work_is_merged(tmp
         assert "silu" in refusal(tmp_path, invite, script(tmp_path))
 
 
-def test_other_rows_or_another_length_get_a_warning(tmp_path):
-    changes = {
-        "or their order, differ": lambda trainer: trainer.train_dataset.reverse(),
-        "has 31 rows, and the first learner's 32": lambda trainer: trainer.train_dataset.pop(),
-        "96 samples, and the first learner's 64": lambda trainer: setattr(trainer.args, "num_train_epochs", 3),
-    }
+def test_other_rows_are_refused_unless_they_are_the_machines_own(tmp_path):
+    changes = {"or their order, differ": list.reverse, "has 31 rows, and the first learner's 32": list.pop}
     with script_run(tmp_path, *LABELS) as invite:
         assert "first learner" not in train_in(invite, stopping_after(2, script(tmp_path)), run_dir=tmp_path / "first")
-        for number, (warning, change) in enumerate(changes.items(), 1):
-            later = script(tmp_path) if number == len(changes) else stopping_after(1, script(tmp_path))
-            change(later)
-            assert warning in train_in(invite, later, run_dir=tmp_path / f"later-{number}")
+        for number, (problem, change) in enumerate(changes.items(), 1):
+            later = stopping_after(1, script(tmp_path))
+            change(later.train_dataset)
+            assert problem in refusal(tmp_path, invite, later, DataError, name=f"later-{number}")
+        train_in(invite, later, own_data=True, run_dir=tmp_path / "later-2")
+        assert later.state.global_step > 0
+        longer = script(tmp_path, num_train_epochs=3)
+        assert "96 samples, and the first learner's 64" in train_in(invite, longer, run_dir=tmp_path / "longer")
+
+
+class Stream(torch.utils.data.IterableDataset):
+    def __init__(self, rows):
+        self._rows = rows
+
+    def __iter__(self):
+        return iter(self._rows)
+
+
+@pytest.mark.parametrize("kind", ["stream", "sampler"])
+def test_rows_that_the_run_cannot_divide_have_one_reader(tmp_path, kind):
+    def undivided():
+        trainer = stopping_after(2, script(tmp_path, max_steps=40))
+        if kind == "stream":
+            trainer.train_dataset = Stream(trainer.train_dataset)
+        else:
+            trainer._get_train_sampler = lambda *_: torch.utils.data.WeightedRandomSampler([1] * 32, 32)
+        return trainer
+
+    with script_run(tmp_path, *LABELS) as invite:
+        train_in(invite, undivided(), run_dir=tmp_path / "first")
+        assert "the same rows as the first one" in refusal(tmp_path, invite, undivided(), DataError)
+        for name, own_data in (("first", False), ("refused", True)):
+            trainer = undivided()
+            train_in(invite, trainer, own_data=own_data, run_dir=tmp_path / name)
+            assert trainer.state.global_step > 0
 
 
 def test_an_interrupted_cell_runs_again(tmp_path):
