@@ -122,15 +122,14 @@ def say(text: str, *, err: bool = False) -> None:
 
 
 def confirm_plan(plan: str, question: str, *, yes: bool) -> bool:
-    """Print a plan and, unless `yes` is set, ask whether to apply it. Raises ConfigError if there is no input."""
+    """Print a plan and, unless `yes` is set, ask whether to apply it. Raises ConfigError without a terminal."""
     typer.echo(plan)
-    try:
-        return yes or typer.confirm(question)
-    except typer.Abort as exc:
-        if not isinstance(exc.__context__, EOFError):
-            raise
-        typer.echo()
-        raise ConfigError("the input ended without an answer, so nothing was changed; add --yes to confirm") from None
+    if not (yes or has_terminal()):
+        raise ConfigError(
+            "there is no terminal to ask on, so nothing was changed",
+            remedy="to apply that plan, repeat the command with --yes",
+        )
+    return yes or typer.confirm(question, err=True)
 
 
 def has_terminal() -> bool:

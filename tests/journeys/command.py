@@ -28,7 +28,7 @@ STEPS_VARIABLE = "JOURNEY_STEPS"
 ALLOWANCE_FILE = "allowance"
 """Beside the files of steps: the tokens after which each learner pauses."""
 ANSWERS_VARIABLE = "JOURNEY_ANSWERS"
-"""Names a pipe that replaces the standard input."""
+"""Names a pipe that stands in for the terminal's input."""
 GROUP_VARIABLE = "JOURNEY_GROUP"
 """Makes the learners that `finetune` and a member start record their steps too."""
 STREAMS_VARIABLE = "JOURNEY_STREAMS"
@@ -164,6 +164,9 @@ def main():
         gpu.use_card()
     if ANSWERS_VARIABLE in os.environ:
         sys.stdin = open(os.environ[ANSWERS_VARIABLE])  # noqa: SIM115
+        from geo_diloco.cli import options
+
+        options.has_terminal = lambda: True
     run_command()
 
 

@@ -326,7 +326,8 @@ def test_only_who_can_be_syncer_can_keep_contributions(node: FakeNode) -> None:
     assert node.calls[0][2].keep_contributions
 
 
-def test_reform_shows_what_it_would_do_and_asks(node: FakeNode) -> None:
+def test_reform_shows_what_it_would_do_and_asks(node: FakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(options, "has_terminal", lambda: True)
     asked = CliRunner().invoke(
         cli.app, ["reform", "a-run", "--electors", "ab, cd"], input="n\n", catch_exceptions=False
     )
@@ -340,9 +341,12 @@ def test_reform_shows_what_it_would_do_and_asks(node: FakeNode) -> None:
     assert node.calls[-1] == ("reform", "a-run", ["all-live"], given)
 
 
-def test_a_question_without_input_names_the_flag_that_answers_it(node: FakeNode) -> None:
-    with pytest.raises(ConfigError, match="nothing was changed; add --yes"):
-        CliRunner().invoke(cli.app, ["reform", "a-run", "--electors", "ab"], input="", catch_exceptions=False)
+@pytest.mark.parametrize("piped", ["", "y\n"])
+@pytest.mark.parametrize("words", [["reform", "--electors", "ab"], ["rollback"], ["rollback", "--cancel"]], ids=str)
+def test_a_plan_needs_a_terminal_or_the_flag_that_accepts_it(node: FakeNode, monkeypatch, words, piped) -> None:
+    monkeypatch.setattr("geo_diloco.node.rollback", lambda *_, confirm, **more: str(confirm("the plan")))
+    with pytest.raises(ConfigError, match=r"no terminal.*nothing was changed.*--yes"):
+        CliRunner().invoke(cli.app, [*words, "a-run"], input=piped, catch_exceptions=False)
 
 
 @pytest.mark.parametrize(
