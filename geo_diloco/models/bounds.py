@@ -5,7 +5,6 @@ The meta device is not enough: config and model classes also build Python lists 
 
 from __future__ import annotations
 
-import re
 import sys
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
@@ -22,18 +21,14 @@ from geo_diloco.common.observability import compared_sizes
 from geo_diloco.errors import ResourceError
 from geo_diloco.manifest import ModelSpec
 from geo_diloco.models.builder import LARGE_TENSOR, build_skeleton
+from geo_diloco.models.config_limits import oversized_values
 from geo_diloco.models.heads import model_class
 from geo_diloco.models.lora import import_libraries
 
-LAYERS_MAX = 4096
-LIST_ITEMS_MAX = 8192
-INTEGER_MAX = 1 << 26
 TENSORS_MAX = 1 << 16
 LINES_MAX = 10_000_000
 SKELETON_BYTES_MAX = 1 << 30
 _LINES_PER_CHECK = 1024
-_LAYER_COUNT = re.compile(r"(layers|n_layer|num_blocks|num_labels)$")
-_NOT_A_COUNT = re.compile(r"theta|base$|seed|_len|position|window|token|vocab")
 _SHAPED = frozenset({torch.empty, torch.zeros, torch.ones, torch.rand, torch.randn})
 _OTHER_CONSTRUCTORS = frozenset({torch.full, torch.arange, torch.eye, torch.linspace, torch.randint, torch.randperm})
 
@@ -61,7 +56,8 @@ def bounded_skeleton(spec: ModelSpec, memory_bytes: int, *, compact: bool = Fals
         if spec.config is None:
             with _TensorBudget(memory_bytes):
                 return build_skeleton(spec)
-        _check_values(spec.config, "model.config")
+        for problem in oversized_values(spec.config, "model.config"):
+            raise _TooLarge(problem)
         with lasting_imports():
             _import_classes(spec.config)
             if spec.architecture is not None:
@@ -77,23 +73,6 @@ def bounded_skeleton(spec: ModelSpec, memory_bytes: int, *, compact: bool = Fals
     except _TooLarge as error:
         raise error.error_type(f"the run's model is too large: {error}") from None
     return model
-
-
-def _check_values(value: object, key: str) -> None:
-    """Bound what a single expression such as `[kind] * count` can allocate."""
-    if isinstance(value, Mapping):
-        for name, item in value.items():
-            _check_values(item, f"{key}.{name}")
-    elif isinstance(value, list):
-        if len(value) > LIST_ITEMS_MAX:
-            raise _TooLarge(f"{key[:120]!r} has {len(value):,} items, and the limit is {LIST_ITEMS_MAX:,}")
-        for item in value:
-            _check_values(item, key)
-    elif isinstance(value, int):
-        name = key.rpartition(".")[2]
-        limit = LAYERS_MAX if _LAYER_COUNT.search(name) else None if _NOT_A_COUNT.search(name) else INTEGER_MAX
-        if limit is not None and abs(value) > limit:
-            raise _TooLarge(f"{key[:120]!r} exceeds {limit:,}")
 
 
 def _import_classes(config: Mapping[str, Any]) -> None:

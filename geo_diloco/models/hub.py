@@ -25,6 +25,7 @@ from geo_diloco.errors import ModelError
 from geo_diloco.manifest import ModelSpec, RunManifest, names_code
 from geo_diloco.models.base_reader import MXFP4
 from geo_diloco.models.completeness import WRAPPERS, check_base, has_wrappers, outside_head, outside_towers
+from geo_diloco.models.config_limits import check_limits
 from geo_diloco.models.families import auto_class
 from geo_diloco.models.heads import label_settings, model_class
 from geo_diloco.models.vocabulary import mean_row
@@ -35,6 +36,8 @@ LOAD_OPTIONS: Mapping[str, bool] = {"use_safetensors": True, "use_kernels": Fals
 
 def with_config(spec: ModelSpec, *, any_head: bool = False) -> ModelSpec:
     """Copy a pretrained model's config into the spec, and pin a hub model to a commit. Downloads no weights."""
+    if spec.config is not None:
+        check_limits(spec.config, "model.config")
     if spec.pretrained is None or spec.config is not None:
         return spec
     config, revision = _load_config(spec, any_head=any_head)
@@ -298,9 +301,13 @@ def _load_config(spec: ModelSpec, *, any_head: bool = False) -> tuple[Any, str |
     from transformers import CONFIG_MAPPING, MODEL_FOR_CAUSAL_LM_MAPPING, AutoConfig
 
     try:
-        model_type = json.loads(path.read_text("utf-8"))["model_type"]
+        values = json.loads(path.read_text("utf-8"))
+        check_limits(values, label)
+        model_type = values["model_type"]
         is_known = model_type in CONFIG_MAPPING
         config = AutoConfig.from_pretrained(str(path.parent), trust_remote_code=False) if is_known else None
+    except ModelError:
+        raise
     except Exception as error:
         raise ModelError(f"{label}: can't read {path}: {one_line(error)}") from error
     if config is None:

@@ -9,7 +9,7 @@ import pytest
 import geo_diloco
 from geo_diloco.config import PeerConfig
 from geo_diloco.errors import ResourceError
-from geo_diloco.models import bounds
+from geo_diloco.models import config_limits
 from geo_diloco.node import export
 from geo_diloco.node.api.standby import Standby
 from geo_diloco.node.resources import preflight
@@ -21,8 +21,8 @@ pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(300
 
 def test_joining_and_exporting_check_the_limits(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "run.toml").write_text(MANIFEST)
-    monkeypatch.setattr(bounds, "LAYERS_MAX", 0)  # no real founder could build a model above the real limit
     with geo_diloco.found(tmp_path / "run.toml", run_dir=tmp_path / "founder", port=0) as founder:
+        monkeypatch.setattr(config_limits, "LAYERS_MAX", 0)  # no founder builds a model above the real limit
         invite = Invite.parse(founder.invite)
         with geo_diloco.join(founder.invite, run_dir=tmp_path / "learner") as peer:
             for action in (
