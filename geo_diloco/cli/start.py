@@ -267,7 +267,7 @@ def restore(
     url: Annotated[str, typer.Argument(help="The location that was given to `start --backup`.")],
     key: Annotated[Path, typer.Option(help="The owner's key.pem.")],
     run_dir: Annotated[Path | None, options.option("run_dir")] = None,
-    force: Annotated[bool, typer.Option("--force", help="Restore even if a peer of the run still answers.")] = False,
+    force: Annotated[bool, typer.Option("--force", help="Restore despite a live peer or a damaged policy.")] = False,
     use_revoked: Annotated[
         bool | None,
         typer.Option("--use-revoked/--skip-revoked", help="Use or skip backups that a revoked standby signed."),

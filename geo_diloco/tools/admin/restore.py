@@ -75,7 +75,8 @@ def restore(
         url: The backup location, a folder or a URL such as `s3://BUCKET/PATH`.
         key: The owner's `key.pem`.
         run_dir: The folder to restore into. Defaults to the run's folder in the state directory.
-        force: Whether to skip the check that none of the run's peers is still running.
+        force: Whether to skip the check that none of the run's peers is still running, and to go on without the
+            newest access policy if that is damaged.
         use_revoked: How to treat a backup whose signer has lost its standby rights: True uses it, False skips it,
             and None raises `BackupError`.
 
@@ -221,6 +222,12 @@ class _Restorer:
                 policy.offer(signed)
             except RemoteProtocolError as exc:
                 self._warn(f"skipping an access policy: {exc}")
+        newest = next(iter(self._repository.documents("policy")), "0")
+        if int(newest.rpartition("-")[2]) > policy.current.serial and not self._force:
+            raise BackupError(
+                f"the newest access policy, {newest}, is damaged, so peers that you have revoked might return",
+                remedy="repeat the command with --force, start the run, and then run `geo-diloco rotate-token RUN_DIR`",
+            )
         return policy
 
     def _check_no_peer_is_running(self, backup: VerifiedBackup, policy: AccessPolicy) -> None:

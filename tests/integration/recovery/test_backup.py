@@ -101,6 +101,15 @@ def test_damage_falls_back_without_undoing_a_revocation(stored, pattern, damage)
     assert revoked["key"] in (result.run_dir / "access.json").read_text()
 
 
+@pytest.mark.parametrize("damage", ["flipped", "empty"])
+def test_a_revocation_that_only_a_damaged_policy_has_is_not_dropped_unasked(stored, damage):
+    shutil.rmtree(max(stored.glob("location/backup-*")))
+    DAMAGE[damage](max(stored.glob("location/policy-*")))
+    with pytest.raises(BackupError, match=r"newest access policy.*is damaged.*--force"):
+        restore(stored / "location", stored / "owner/key.pem", run_dir=stored / "founder")
+    assert restore_stored(stored).commits == 0
+
+
 def test_a_record_signed_by_a_stranger_is_skipped(stored):
     record = max(stored.glob("location/backup-*/record"))
     record.write_bytes(seal_document(open_document(record.read_bytes())[0], Identity.generate()))
