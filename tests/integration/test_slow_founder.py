@@ -10,7 +10,7 @@ from transformers import AutoModelForCausalLM
 
 import geo_diloco
 from geo_diloco.cli.monitor.status_text import status_text
-from geo_diloco.errors import ModelError
+from geo_diloco.errors import ModelError, RunDirError
 from geo_diloco.learner.evaluation import cost, requested
 from geo_diloco.learner.evaluation.heldout import heldout_loss
 from geo_diloco.learner.loop import builtin
@@ -218,12 +218,13 @@ def test_status_and_export_report_weights_that_do_not_move(tmp_path, capsys):
         assert any("degraded (weights_unchanged)" in text for text in texts)
         wait_until(lambda: founder.status()["finished"], "the end")
         assert "weights_unchanged" in status_text(founder.status())
-    for name in ("founder", "learner"):
-        capsys.readouterr()
-        folder = export(tmp_path / name, tmp_path / f"{name}-model")
-        assert "float16" in capsys.readouterr().err
-        assert json.loads((folder / "geo_diloco.json").read_text())["weights_unchanged"]
-    assert "initial weights" in (tmp_path / "founder-model/README.md").read_text()
+    capsys.readouterr()
+    folder = export(tmp_path / "learner", tmp_path / "learner-model")  # it does not know the initial weights
+    assert "float16" in capsys.readouterr().err
+    assert json.loads((folder / "geo_diloco.json").read_text())["weights_unchanged"]
+    with pytest.raises(RunDirError, match=r"changed none of its initial weights.*float16.*--snapshot 0"):
+        export(tmp_path / "founder", tmp_path / "model")
+    assert "initial weights" in (export(tmp_path / "founder", tmp_path / "model", snapshot=0) / "README.md").read_text()
 
 
 def test_advice_on_a_nonfinite_loss_of_finite_weights_names_float16_first(tmp_path):

@@ -69,6 +69,8 @@ from geo_diloco.tools.admin.weights import StoredWeights, from_archive, stored_w
 
 READ_ATTEMPTS = 3
 """How often to try reading the weights, because a running peer may delete them during a read."""
+_TRAIN_FURTHER = "train further with `geo-diloco extend FOUNDER_DIR --set tokens=TOTAL`"
+_INITIAL_WEIGHTS = "export the founder's folder with --snapshot 0 to get the initial weights"
 
 
 class ExportChoices(NamedTuple):
@@ -113,7 +115,7 @@ def export(
     Raises:
         ConfigError: An argument is invalid, or `to` is not empty or not writable.
         InviteError: The invite can't be read.
-        RunDirError: The folder holds no intact model.
+        RunDirError: The folder holds no intact model, or the run has finished without training it.
         DirectoryError: No syncer of the invite's run was found.
         TransferError: The download failed repeatedly.
         ResourceError: This machine has too little memory or disk space.
@@ -151,6 +153,8 @@ def write_export(
         if warning := unsynchronised_statistics(model, manifest):
             log.note("buffers", warning, level="warning")
         metadata = _metadata(weights, manifest)
+        if is_kept and snapshot is None:
+            _check_trained(weights, metadata)
         if not with_results:
             metadata = _without_measurements(metadata) | {"unmeasured": True}
         if adapter_scale != 1:
@@ -239,6 +243,16 @@ def _metadata(weights: StoredWeights, manifest: RunManifest) -> dict[str, Any]:
     if weights.unmerged:
         metadata |= {"unmerged_fragments": list(weights.unmerged), "fragments": len(weights.digests)}
     return metadata | read_prompting(manifest, weights.folder.assets).facts()
+
+
+def _check_trained(weights: StoredWeights, facts: dict[str, Any]) -> None:
+    """Refuse the result of a finished run if it is only the initial model."""
+    if not weights.is_final or len(weights.unmerged) < len(weights.digests):
+        return
+    if facts.get("weights_unchanged"):
+        problem = "the run has finished, and the learners' work changed none of its initial weights"
+        raise RunDirError(f"{problem}. {REMEDIES['weights_unchanged']}", remedy=_INITIAL_WEIGHTS)
+    raise RunDirError("the run has finished without any merged work", remedy=f"{_TRAIN_FURTHER}, or {_INITIAL_WEIGHTS}")
 
 
 def _scale_adapter(model: Any, manifest: RunManifest, scale: float, metadata: dict[str, Any]) -> dict[str, Any]:
@@ -378,7 +392,7 @@ def _unmerged_text(weights: StoredWeights) -> str:
     if len(weights.unmerged) == total:
         problem = "these are the initial weights: they hold no merged work"
     if weights.is_final:
-        return f"{problem}; train further with `geo-diloco extend FOUNDER_DIR --set tokens=TOTAL`"
+        return f"{problem}; {_TRAIN_FURTHER}"
     return f"{problem}; export a later commit, once the learners' work is merged"
 
 
