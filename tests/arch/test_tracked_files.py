@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from tests.fixtures.archives import read_all
-from tests.support.project_files import project_files
+from tests.support.project_files import dead_links, project_files
 
 # Written so that this file does not contain what it looks for.
 OF_ONE_MACHINE = re.compile(r"/(?:home|Users|root)/\w|/wor[k]/|/opt/\w|file:/{2}/")
@@ -84,3 +84,7 @@ def test_versions_that_were_tested_are_pinned_plainly(repository: Path) -> None:
 def test_the_borders_have_no_drawer_for_everything(sources: list[Any]) -> None:
     drawers = {"utils.py", "common.py", "helpers.py", "types.py", "misc.py"}
     assert not [source.path for source in sources if source.path.rpartition("/")[2] in drawers]
+
+
+def test_every_symbolic_link_has_a_target(repository):
+    assert not dead_links(repository)

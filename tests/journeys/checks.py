@@ -124,7 +124,7 @@ def _greedy_continuations(model, tokens, count):
         return
     with torch.no_grad():
         logits = model(input_ids=torch.tensor([tokens])).logits[0, -1]
-    is_best = logits >= logits.max() - TIED_LOGITS
+    is_best = logits >= logits.max() - (TIED_LOGITS if model.config.model_type == "gpt_oss" else 0)
     for token in is_best.nonzero().flatten().tolist():
         for rest in _greedy_continuations(model, [*tokens, token], count - 1):
             yield [token, *rest]

@@ -12,7 +12,15 @@ ALWAYS_SHIPPED = ("pyproject.toml", "README.md", "LICENSE")
 
 def project_files(repository: Path) -> list[Path]:
     """Return the files that git tracks, or else those that the source distribution would ship."""
-    return [path for path in _tracked_files(repository) or _shipped_files(repository) if path.is_file()]
+    return [path for path in _listed(repository) if path.is_file()]
+
+
+def dead_links(repository: Path) -> list[Path]:
+    return [path for path in _listed(repository) if path.is_symlink() and not path.exists()]
+
+
+def _listed(repository: Path) -> list[Path]:
+    return _tracked_files(repository) or _shipped_files(repository)
 
 
 def _tracked_files(repository: Path) -> list[Path]:
