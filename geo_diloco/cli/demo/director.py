@@ -22,6 +22,7 @@ from geo_diloco.demo.files import DemoFiles, demo_run, toml_from_manifest
 from geo_diloco.demo.processes import Child, ChildFailed, Children
 from geo_diloco.runtime.wire.authorization import Principal
 from geo_diloco.runtime.wire.invite import Invite
+from geo_diloco.runtime.wire.invite_source import invite_text
 from geo_diloco.runtime.wire.status import RunStatus
 from geo_diloco.system import outlive_terminal, stop_signals
 
@@ -110,7 +111,8 @@ class Director:
         try:
             maddr = self._start_bootstrap()
             address = self._start_founder(maddr)
-            self._poller = StatusPoller(address, Principal.of_invite(Invite.parse(self._invite)))
+            invite = Invite.parse(invite_text(self._invite))
+            self._poller = StatusPoller(address, Principal.of_invite(invite))
             if on_founded is not None:
                 on_founded(self._files.root)
             with self._poller:

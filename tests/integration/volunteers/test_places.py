@@ -8,6 +8,7 @@ import pytest
 from geo_diloco.node import amend, hand_over
 from geo_diloco.tools.admin.access.invites import access, create_invite, rotate_token
 from tests.support.peers import Peers, signal_group
+from tests.support.urls import open_url
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(900)]
 
@@ -153,7 +154,9 @@ def test_a_run_that_is_made_private_keeps_those_who_train_and_stays_private_afte
     assert (result["state"], len(result["dropped"])) == ("durable", 0)
     assert access(folder)["admission"] == "token"
     hand_over(folder)
-    assert [peers.status(name) for name in ("founder", "standby", "spare")] == [{}, {}, {}]
+    for name in ("founder", "standby", "spare"):
+        with pytest.raises(OSError):  # refused, or the founder has left
+            open_url(f"http://127.0.0.1:{peers.port(name)}/v1/status")
     learner(peers, "late", invite)
     assert peers.ended("late") != 0
     assert "rotated the token" in peers.log("late")
