@@ -285,7 +285,7 @@ class DataSpec:
     serve: bool = field(default=False, metadata=OPTIONAL)
     """The founder and the mirrors serve the corpus to learners."""
     encoding: str | None = field(default=None, metadata=OPTIONAL)
-    """Encoding of text files that are neither UTF-8 nor have a byte order mark."""
+    """Encoding of the text, CSV and JSON files, if it is not UTF-8."""
     token_dtype: Literal["uint16", "uint32"] | None = field(default=None, metadata=OPTIONAL)
     """Element type of token files without a header."""
     leased_shares: int = field(default=0, metadata=OPTIONAL)

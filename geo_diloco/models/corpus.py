@@ -37,6 +37,8 @@ class RunReading(NamedTuple):
 
     assets: Path
     revision: int = READING_REVISION
+    recorded: Sequence[DataFile] = ()
+    """The files that it has read before."""
 
 
 def list_files(
@@ -54,10 +56,10 @@ def list_files(
 
     Without `run`, the manifest must be the user's own, since its tokenizer may be opened by name.
     """
-    assets, revision = run or (None, READING_REVISION)
+    assets, revision, recorded = run or (None, READING_REVISION, ())
     special = cache(partial(special_tokens, manifest, assets))
     find = partial(discover, vocabulary=vocabulary_of(manifest.model), revision=revision, special_tokens=special)
-    corpus = find(Location(source, lent=lent), part, released=released, advice=advice)
+    corpus = find(Location(source, lent=lent), part, released=released, advice=advice, recorded=recorded)
     for line in corpus.notes:
         note(line)
     files = FileList.of(corpus)

@@ -36,7 +36,7 @@ class RunRequest:
         metadata=_help("Learners' device, which sets the tokens per step. Any GPU is cuda. [default: ask]"),
     )
     text_field: str | None = field(default=None, metadata=_help("Column that holds the text. Prefer --text."))
-    encoding: str | None = field(default=None, metadata=_help("Encoding of the data, if it is not Unicode."))
+    encoding: str | None = field(default=None, metadata=_help("Encoding of the data, if it is not UTF-8."))
     token_dtype: Literal["uint16", "uint32"] | None = field(
         default=None, metadata=_help("Element type of token files without a header.")
     )

@@ -2,22 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
 from typing import Any, Literal, NamedTuple
 
 from geo_diloco.data.sources.advice import DataAdvice
-from geo_diloco.data.sources.files import Notes
+from geo_diloco.data.sources.files import DataFile, Notes
 from geo_diloco.data.sources.streams import Opener
 from geo_diloco.manifest import DataSpec
 
 Released = Literal["0.1", "0.3", "0.6"]
 """The first release with the rules that a stored run follows, if it states no description of its rows."""
-READING_REVISION = 1
+READING_REVISION = 2
 """The version of the rules that turn files into tokens. A run keeps its own.
 
 Revision 1 reads MDS and the masks of token rows, leaves out other loaders' indexes, adds missing end tokens, and cuts
 long texts where tokenizers do.
+Revision 2 honours loss masks, has one end token, keeps the spellings of special tokens as text, refuses another
+tokenizer's ids, cuts long rows, and needs a training split beside any other.
 """
 
 
@@ -48,6 +50,13 @@ class Context:
     revision: int = READING_REVISION
     special_tokens: Callable[[], SpecialTokens] | None = None
     """Called only for tokenised documents, since it may load a tokenizer. Without it, no end token is added."""
+    recorded: Mapping[tuple[str, int], DataFile] = field(default_factory=dict)
+    """The files that the run has read before, by path and size. They keep their encoding."""
+
+    @property
+    def is_strict(self) -> bool:
+        """Whether the rules of `READING_REVISION` 2 apply."""
+        return self.released is None and self.revision >= 2
 
     @property
     def is_revised(self) -> bool:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import re
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import closing
 from dataclasses import replace
 from itertools import groupby
@@ -20,7 +20,6 @@ from geo_diloco.data.sources.loaders import check_most_is_read, commonest_ending
 from geo_diloco.data.sources.location import Location
 from geo_diloco.data.sources.probing import probe
 from geo_diloco.data.sources.selection import TAR_SUFFIX, is_hidden, parse_name, select, without_app_files
-from geo_diloco.data.sources.splits import Splits
 from geo_diloco.data.sources.stores import matching, split_glob
 from geo_diloco.data.sources.stores.retries import RateLimited
 from geo_diloco.data.sources.streams import Opener, is_sheet
@@ -41,6 +40,7 @@ def discover(
     advice: DataAdvice | None = None,
     revision: int = READING_REVISION,
     special_tokens: Callable[[], SpecialTokens] | None = None,
+    recorded: Iterable[DataFile] = (),
 ) -> Corpus:
     """The data files of a source, sorted by name. Raises DataError.
 
@@ -55,14 +55,12 @@ def discover(
     if advice is not None:
         advice.messages.clear()
     with closing(Opener(location)) as opener:
-        context = Context(opener, spec, vocabulary, notes, released, advice, revision, special_tokens)
+        known = {(file.path, file.size): file for file in recorded}
+        context = Context(opener, spec, vocabulary, notes, released, advice, revision, special_tokens, known)
         files, pattern = _list(context)
         heldout: list[DataFile] = []
         if location.store.single and len(files) == 1:
-            train, name = files, parse_name(files[0].path)
-            split = Splits([]).of(name.stem, prose=name.format == "text")
-            if split != "train" and spec.source != spec.test_source:
-                notes.add(files[0].path, f"named like a {split} split, but trained on: the source is this one file")
+            train = files
         else:
             train, heldout = _select(context, files, pattern)
         try:
@@ -108,7 +106,7 @@ def _select(context: Context, files: list[DataFile], pattern: str) -> tuple[list
         wants_log = any(each.answer_if for each in context.spec.own_rows)
         collect_members(context, files)
         files, logs = without_app_files(files, context.notes, wants_log=wants_log)
-    train, heldout = select(files, context.notes, pattern=pattern, legacy=context.legacy, logs=logs)
+    train, heldout = select(context, files, pattern=pattern, logs=logs)
     if context.is_revised and not pattern:
         check_most_is_read(context, files, [*train, *heldout])
     return train, heldout

@@ -106,6 +106,8 @@ class RowReading(BaseModel):
     """If set, a log loses its notices, and is cut at replies and at longer pauses (`rows/conversations.py`)."""
     joins_calls: bool | None = Field(default=None, exclude_if=_is_unset)
     """Whether tool calls belong to an assistant's turn that directly precedes them."""
+    is_discords_table: bool | None = Field(default=None, exclude_if=_is_unset)
+    """Whether a log's notices are told by their words, since Discord's CSV has no column for their type."""
     tokens: TokenRows | None = Field(default=None, exclude_if=_is_unset)
     """Set if `rows.text_field` holds token ids."""
 
@@ -133,7 +135,7 @@ class DataFile(BaseModel):
     compression: Compression | None = None
     encoding: _Encoding = "utf-8"
     fallback: _Encoding | None = None
-    """The encoding to use where `encoding` fails. With "utf-8", invalid bytes become U+FFFD."""
+    """Where `encoding` fails, runs from before 0.16.0 may have recorded another. With "utf-8", bytes become U+FFFD."""
     field: str = "text"
     """Column or key that holds the text, unless `reading` or `columns` is set. A text file may have `AT_WORDS`."""
     reading: RowReading | None = Field(default=None, exclude_if=_is_unset)

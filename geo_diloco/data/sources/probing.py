@@ -28,7 +28,8 @@ def probe(context: Context, file: DataFile) -> DataFile:
         compression = compression_of(head)
         if compression and not file.path.lower().endswith((".bin", ".npy", ".ds")):  # tokens can look like a magic
             with opener.open(file) as stream:
-                extent = decompressed_size(stream, compression, file.extent, 1 << 20)
+                is_released = context.released is not None
+                extent = decompressed_size(stream, compression, file.extent, 1 << 20, is_released=is_released)
             file = file.replace(compression=compression, extent=extent, weight=extent)
             head = opener.head(file, _HEAD_BYTES)
         if not head:

@@ -6,8 +6,9 @@ import re
 from collections.abc import Callable, Container
 from typing import NamedTuple
 
+from geo_diloco.data.sources.context import Context
 from geo_diloco.data.sources.files import DataFile, Format, Notes
-from geo_diloco.data.sources.splits import Splits, split_named
+from geo_diloco.data.sources.splits import Splits, StrictSplits, split_named
 
 _CODE = "py pyi c h cc cpp hpp cu cs go rs java kt scala swift js jsx ts tsx rb php pl lua r hs sh sql lean"
 _SUFFIXES: dict[Format, str] = {
@@ -97,12 +98,13 @@ def without_app_files(files: list[DataFile], notes: Notes, *, wants_log: bool) -
 
 
 def select(
-    files: list[DataFile], notes: Notes, *, pattern: str, legacy: bool = False, logs: Container[str] = ()
+    context: Context, files: list[DataFile], *, pattern: str, logs: Container[str] = ()
 ) -> tuple[list[DataFile], list[DataFile]]:
-    """The training files and the validation files. Every other file gets a note. For `legacy`, see `Context`.
+    """The training files and the validation files. Every other file gets a note.
 
     The paths in `logs` name no split, since a channel may be called `dev` or `test`.
     """
+    notes = context.notes
     names = {file.path: parse_name(file.path) for file in files}
     kept = {file.path: file for file in files}
 
@@ -127,7 +129,7 @@ def select(
     if size(lambda path: not names[path].suffix) > size(lambda path: names[path].format):
         asked.add("")
     drop("a document; export it as text or CSV", lambda path: names[path].suffix in _DOCUMENT_SUFFIXES - asked)
-    if not legacy and "js" not in asked:
+    if not context.legacy and "js" not in asked:
         drop("minified script, or script of a saved web page", _PAGE_SCRIPT.search)
     drop("unknown file type", lambda path: not names[path].format and names[path].suffix not in asked)
     drop("also present unpacked", lambda path: _is_packed_copy(kept[path], kept))
@@ -144,8 +146,9 @@ def select(
         for path in kept
         if not is_code(path) and path not in logs
     }
-    splits = Splits(stems.values())
+    splits = (StrictSplits if context.is_strict else Splits)(stems.values())
     split_of = {path: splits.of(stem, prose=names[path].format in ("text", None)) for path, stem in stems.items()}
+    drop("repeats the start of its split", lambda path: split_of.get(path) == "excerpt")
     drop("test split", lambda path: split_of.get(path) == "test")
     heldout = [kept.pop(path) for path, split in split_of.items() if split == "validation"]
     for file in heldout:

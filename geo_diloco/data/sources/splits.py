@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterable
 from typing import Literal
 
-Split = Literal["train", "validation", "test"]
+Split = Literal["train", "validation", "test", "excerpt"]
 
 _WORDS: dict[Split, str] = {
     "train": "train|training",
@@ -18,6 +18,8 @@ _SPLIT_OF = {
 }
 _ANY = re.compile("|".join(_WORDS.values()) + "|held|hold", re.IGNORECASE)
 _FILLER = re.compile("data|dataset|set|split|part|partial|shard|chunk|of|raw|tokens|text|document|corpus|v")
+_EXCERPT = re.compile(r"((?:.*/)?(?:train|val))_x*small(?:/.*)?")
+"""llm-foundry writes the first rows of a split once more, into a folder such as `val_xsmall`."""
 
 
 def _words(name: str) -> list[str]:
@@ -43,7 +45,7 @@ def split_named(name: str) -> Split | None:
 
 
 class Splits:
-    """Classifies paths, given without suffixes, in the context of all paths of a corpus.
+    """Classifies paths, given without suffixes, in the context of all paths of a corpus, before `READING_REVISION` 2.
 
     A split word among other words may be ordinary language, as in "the-turing-test". It counts if the corpus has the
     same name without it or with "train" in its place, or a plain "train" beside it. In the name of a table or token
@@ -78,5 +80,39 @@ class Splits:
             paired = shape in self._shapes or tuple(parts[:depth]) in self._parents
             paired = paired or (shape[-1] == "*" and self._has_base(stem))
             if shape == ("*",) or paired or (is_table and (shape[-1] == "*" or self._shapes)):
+                found = split
+        return found
+
+
+class StrictSplits(Splits):
+    """Lets a name mark a split only beside a training split.
+
+    That is the same name with "train" or without the split's word, or a plain "train" in the same folder. Only prose
+    is called just "eval" by chance. Beside a table or token file of such a name, all others are the training split.
+    """
+
+    def __init__(self, stems: Iterable[str]) -> None:
+        super().__init__(stems)
+        split_up = (tuple(each.split("/")) for each in self._stems if _ANY.search(each))
+        self._paths = {parts[:length] for parts in split_up for length in range(1, len(parts) + 1)}
+        parsed = [(path[:-1], *_parse(path[-1])) for path in self._paths]
+        training = {(folder, shape) for folder, split, shape in parsed if split == "train"}
+        self._pairs = training & {(folder, shape) for folder, split, shape in parsed if split != "train"}
+        self._divided = {folder for folder, _ in self._pairs}
+
+    def of(self, stem: str, *, prose: bool) -> Split:
+        if (excerpt := _EXCERPT.fullmatch(stem)) and tuple(excerpt[1].split("/")) in self._paths:
+            return "excerpt"
+        if not prose and self._shapes:
+            return super().of(stem, prose=False)
+        parts = tuple(stem.split("/"))
+        found: Split = "train"
+        for depth, (split, shape) in enumerate(map(_parse, parts)):
+            if split is None or split == "train":
+                continue
+            folder = parts[:depth]
+            is_paired = (folder, shape) in self._pairs or (shape[-1] == "*" and self._has_base(stem))
+            is_plain = shape == ("*",) and (folder in self._divided or not prose)
+            if is_paired or is_plain or folder in self._parents:
                 found = split
         return found

@@ -27,7 +27,7 @@ from geo_diloco.errors import DataError
 
 _MAGIC: dict[Compression, re.Pattern[bytes]] = {
     "gzip": re.compile(rb"\x1f\x8b\x08[\x00-\x1f]"),
-    "zstd": re.compile(rb"\x28\xb5\x2f\xfd|\x50\x2a\x4d\x18"),
+    "zstd": re.compile(rb"\x28\xb5\x2f\xfd|[\x50-\x5f]\x2a\x4d\x18"),
     "bz2": re.compile(rb"BZh[1-9](1AY&SY|\x17rE8P)"),
     "xz": re.compile(rb"\xfd7zXZ\x00"),
 }
@@ -36,9 +36,9 @@ _READ_ERRORS = (OSError, EOFError, ValueError, KeyError, RuntimeError, *_ARCHIVE
 UNPACKED_TARS_MAX = 64
 ZSTD_WINDOW_MAX = 1 << 31
 """The window of `zstd --long=31`. Reading a file takes as much memory as its window, or its content if that is less."""
-_ARROW_WINDOW_MAX = 1 << 27
 _ZSTD_FEED_BYTES = 1024
 """This much input gives at most 32 MiB."""
+ENCODING_REMEDY = 'save it as UTF-8, or set data.encoding to its encoding, such as "cp1252", "cp1250" or "utf-16"'
 
 
 class FormatError(Exception):
@@ -53,18 +53,24 @@ class FormatError(Exception):
         *,
         at: int | None = None,
         row: int | None = None,
+        line: int | None = None,
         remedy: str = "",
         alternatives: Sequence[Alternative] = (),
     ) -> None:
         super().__init__(f"{problem}; {remedy}" if remedy else problem)
         self.problem = problem
         self.at, self.row = at, row
+        self.line = line
         self.remedy = remedy
         self.alternatives = alternatives
 
     def with_remedy_apart(self) -> FormatError:
         problem, _, remedy = str(self).partition("; ")
         return type(self)(problem, at=self.at, row=self.row, remedy=remedy, alternatives=self.alternatives)
+
+
+def undecodable(encoding: str, *, at: int | None = None, line: int | None = None) -> FormatError:
+    return FormatError(f"not valid {encoding}", at=at, line=line, remedy=ENCODING_REMEDY)
 
 
 def compression_of(head: bytes) -> Compression | None:
@@ -116,15 +122,8 @@ class _Borrowed(_Forward):
         return count
 
 
-def _has_long_window(stream: _Forward) -> bool:
-    try:
-        return zstandard.get_frame_parameters(stream.peek()).window_size > _ARROW_WINDOW_MAX
-    except zstandard.ZstdError:
-        return False
-
-
 def _zstd_pieces(stream: _Forward) -> Iterator[bytes]:
-    """Decompress frames whose window is too long for pyarrow."""
+    """Decompress frame by frame, because zstandard's own reader accepts a truncated file without an error."""
     decompressor = zstandard.ZstdDecompressor(max_window_size=ZSTD_WINDOW_MAX)
     frame = decompressor.decompressobj()
     while data := (frame.unused_data if frame.eof else b"") or stream.read(_ZSTD_FEED_BYTES):
@@ -137,22 +136,27 @@ def _zstd_pieces(stream: _Forward) -> Iterator[bytes]:
 
 
 def _decompressor(stream: Any, compression: Compression) -> Any:
-    if compression == "zstd" and _has_long_window(stream):
+    if compression == "zstd":
         pieces = _zstd_pieces(stream)
         return io.BufferedReader(_Forward(lambda _: next(pieces, b"")))
-    if compression == "zstd":
-        import pyarrow  # zstandard's reader accepts a truncated file without an error
-
-        return pyarrow.CompressedInputStream(stream, "zstd")
     if compression == "gzip":
         return gzip.GzipFile(fileobj=stream, mode="rb")
     return bz2.BZ2File(stream) if compression == "bz2" else lzma.LZMAFile(stream)
 
 
-def decompressed_size(stream: IO[bytes], compression: Compression, size: int, sample: int) -> int:
-    """Exact for a small file; otherwise extrapolated from the first `sample` stored bytes."""
+def decompressed_size(stream: IO[bytes], compression: Compression, size: int, sample: int, *, is_released: bool) -> int:
+    """Exact for a small file; otherwise extrapolated from the first `sample` stored bytes.
+
+    The estimate depends on the decompressor. A run that `is_released` stores no list of files, so it needs its own.
+    """
     source, total = _Borrowed(stream.read), 0
-    with _decompressor(source, compression) as content:
+    if is_released and compression == "zstd":
+        import pyarrow
+
+        opened = pyarrow.CompressedInputStream(source, "zstd")
+    else:
+        opened = _decompressor(source, compression)
+    with opened as content:
         while True:
             before = source.count
             if not (chunk := content.read(1 << 16)):
@@ -278,8 +282,9 @@ class Opener:
                 stream = stack.enter_context(_decompressor(_Borrowed(stream.read), file.compression))
             stream = io.BufferedReader(_Forward(stream.read))
             if is_transcoded(file):
-                text = stack.enter_context(io.TextIOWrapper(stream, file.encoding, newline=""))
-                stream = io.BufferedReader(_Forward(lambda count: text.read(count).encode()))
+                # Invalid bytes stay invalid, so that `decode` reports them with their place.
+                text = stack.enter_context(io.TextIOWrapper(stream, file.encoding, "surrogateescape", newline=""))
+                stream = io.BufferedReader(_Forward(lambda count: text.read(count).encode("utf-8", "surrogatepass")))
             while offset and (skipped := stream.read(min(offset, 1 << 20))):
                 offset -= len(skipped)
             yield stream
@@ -315,13 +320,15 @@ class Opener:
             if isinstance(error, workbooks.WorkbookError):
                 problem = f": {error}"
             elif isinstance(error, UnicodeDecodeError):
-                problem = f": not valid {file.encoding} ({error.reason}); save it as UTF-8 or set data.encoding"
+                problem = f": not valid {file.encoding} ({error.reason}); {ENCODING_REMEDY}"
             else:
                 cause = " ".join(str(getattr(error, "strerror", None) or error).split())[:300]
                 problem = f": cannot be read: {cause}; check that the file is accessible, complete and unchanged"
             raise DataError(printable(self.location.describe(file.path) + problem)) from error
 
     def _place(self, file: DataFile, error: FormatError) -> str:
+        if error.line is not None:
+            return f", line {error.line}"
         if error.at is None:
             return "" if error.row is None else f", row {error.row + 1}"
         if self.location.remote and error.at > 16 << 20:
@@ -345,7 +352,4 @@ def decode(data: bytes, file: DataFile, at: int) -> str:
     except UnicodeDecodeError as error:
         if file.fallback is not None:
             return data.decode(file.fallback, "replace" if file.fallback == "utf-8" else "strict")
-        raise FormatError(
-            f"byte 0x{data[error.start]:02x} is not valid {file.encoding}; save the file as UTF-8 or set data.encoding",
-            at=at + error.start,
-        ) from error
+        raise undecodable(file.encoding, at=at + error.start) from error

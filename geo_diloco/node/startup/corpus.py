@@ -35,7 +35,7 @@ from geo_diloco.data.local import (
 from geo_diloco.data.mixture import epoch_size, heldout_sequences, leading
 from geo_diloco.data.origins import pack_counts
 from geo_diloco.data.repeats import REPEATS_MAX, RepeatFinder
-from geo_diloco.data.sources import Location, is_remote
+from geo_diloco.data.sources import DataFile, Location, is_remote
 from geo_diloco.data.sources.context import READING_REVISION, Released
 from geo_diloco.data.stdlib import STDLIB_BYTES
 from geo_diloco.data.streaming import ChunkSource
@@ -325,16 +325,17 @@ def find_files(
     note: Callable[[str], None] = partial(log.note, "data")
     # `start` removes this key, so a manifest that still has it names a path that nothing vouches for.
     manifest = replace(manifest, data=replace(manifest.data, test_source=None))
+    path = folder.own_files(part)
+    recorded = _recorded_files(folder.assets / asset_name(FILES_ASSET, part), path)
+    run = RunReading(folder.assets, read_summary(folder.assets).reading_revision, recorded)
     if not has_descriptions(manifest):
         released = _released_rules(manifest)
-        return list_files(source, manifest.data.parts()[part], manifest, note, released=released, lent=lent)
+        return list_files(source, manifest.data.parts()[part], manifest, note, released=released, lent=lent, run=run)
     described = described_source(manifest, folder.assets, part)
-    run = RunReading(folder.assets, read_summary(folder.assets).reading_revision)
     files = list_files(source, described, manifest, note, lent=lent, run=run)
     if manifest.data.tokenizer == "bytes" and not files.is_tokenised and _has_token_files(manifest, folder, part):
         problem = "the run trains on token files and has no tokenizer, so this text is read as bytes"
         log.note("data", f"{source}: {problem}; give token files like the run's", level="warning")
-    path = folder.own_files(part)
     with suppress(OSError, DataError):
         first = FileList.from_bytes(path.read_bytes())
         if first.root == files.root and first.sizes == files.sizes:
@@ -342,6 +343,15 @@ def find_files(
     with suppress(OSError):  # a full disk must not stop the learner
         atomic_write(path, files.to_bytes())
     return files
+
+
+def _recorded_files(*lists: Path) -> list[DataFile]:
+    found: list[DataFile] = []
+    for path in lists:
+        with suppress(OSError, DataError):
+            files = FileList.from_bytes(path.read_bytes())
+            found += [*files.train, *files.heldout]
+    return found
 
 
 def _has_token_files(manifest: RunManifest, folder: RunDir, part: int) -> bool:

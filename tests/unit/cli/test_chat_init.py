@@ -60,7 +60,7 @@ def test_another_file_format_gives_the_same_sequences():
     expected = sequences()
     pairs = [{"Question": each[0]["content"], "Answer": each[1]["content"]} for each in numbered_chats(300)[::-1]]
     Path("chats.csv").write_bytes(table(pairs, delimiter=";").decode().encode("utf-16"))
-    init("--data", "chats.csv", "--sequence-length", "96")
+    init("--data", "chats.csv", "--encoding", "utf-16", "--sequence-length", "96")
     assert sequences() == expected
 
 

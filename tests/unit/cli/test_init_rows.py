@@ -216,10 +216,11 @@ def test_a_folder_of_documents_with_a_large_table_gets_a_glob():
     assert "book/*.md" in commands(said)[0] and "4 documents" in retry(said)
 
 
-def test_an_unknown_encoding_is_offered_with_its_words():
+def test_an_unknown_encoding_is_refused_with_the_flag_that_names_it():
     rows = [{"question": f"Где стоит лампа {n}?", "answer": "Лампа стоит на полке."} for n in range(COUNT)]
     Path("rows.csv").write_bytes(table(rows).decode().encode("cp1251"))
-    retry(init("rows.csv"))
+    assert "rows.csv, line 2: not valid utf-8" in (said := init("rows.csv")) and "--encoding" in said
+    init("rows.csv", "--encoding", "cp1251")
     assert examples()[0] == tuple(rows[0].values())
 
 

@@ -149,16 +149,16 @@ def probe(context: Context, file: DataFile) -> DataFile:
     file, rows = _with_quoting(context, file, len(header))
     if _names_positions(context) and not _has_known_name(context, _names(file, header)):
         file = file.replace(has_header=False)
-        rows.insert(0, header)
+        rows.insert(0, (file.offset, header))
     names = _names(file, header)
     kinds: dict[str, fields.Kind] = {}
     for index, name in enumerate(names):
-        cells = [row[index] for row in rows if index < len(row)]
+        cells = [row[index] for _, row in rows if index < len(row)]
         is_text = fields.is_text_name(name, context.spec.text_field) or not all(map(_NOT_TEXT.fullmatch, cells))
         kinds[name] = "chat" if cells and all(map(_MESSAGES.match, cells)) else "text" if is_text else "other"
     if not _has_known_name(context, names) and not _is_header(names):
         if context.advice is not None:
-            context.advice.sample = RowSample([_names(file, each) for each in (header, *rows)])
+            context.advice.sample = RowSample([_names(file, each) for each in (header, *dict(rows).values())])
         raise fields.NoTextError(
             f"the first row ({', '.join(repr(name[:40]) for name in names[:10])}) does not look like a header",
             remedy="add one, or name its columns with data.text_field, or with data.prompt_field and data.answer_field",
@@ -166,8 +166,7 @@ def probe(context: Context, file: DataFile) -> DataFile:
         )
     if not rows and not context.legacy and _is_header(names):
         return file.replace(extent=0)
-    lenient = file.replace(fallback=file.fallback or "latin-1")  # a bad byte is reported with its line when it is read
-    file = tables.resolve(context, file, kinds, lambda: [_values(lenient, names, row, 1) for row in rows])
+    file = tables.resolve(context, file, kinds, lambda: [_values(file, names, row, at) for at, row in rows])
     for name in tables.needed(file, names):
         if names.count(name) > 1:
             raise FormatError(f"two columns are named {name!r}; rename one", at=file.offset)
@@ -236,8 +235,8 @@ def _heads_a_table(head: bytes, file: DataFile, header: list[str]) -> bool:
     return False
 
 
-def _with_quoting(context: Context, file: DataFile, width: int) -> tuple[DataFile, list[list[str]]]:
-    """The first quoting style under which the beginning of the file is well-formed, and some of its rows."""
+def _with_quoting(context: Context, file: DataFile, width: int) -> tuple[DataFile, list[tuple[int, list[str]]]]:
+    """The first quoting style under which the beginning of the file is well-formed, and some rows with offsets."""
     limit = 1 << 18 if context.opener.location.remote else 1 << 22
     sample = context.opener.head(file, limit, file.offset)
     styles = ["double", "backslash"] if b'\\"' in sample else ["double"]
@@ -248,13 +247,13 @@ def _with_quoting(context: Context, file: DataFile, width: int) -> tuple[DataFil
     errors = []
     for style in styles:
         option = file.replace(quoting=style)
-        rows: list[list[str]] = []
+        rows: list[tuple[int, list[str]]] = []
         try:
             with context.opener.open(file, file.offset) as stream:
                 for position, row in islice(_rows(stream, option, file.offset), 1, None):
                     _check_width(row, 0, width, position)
                     if len(rows) < 100:
-                        rows.append(row)
+                        rows.append((position, row))
                     if position > limit:
                         break
         except FormatError as error:

@@ -19,6 +19,7 @@ from geo_diloco.data.sources.guessing.review import check_media, review
 from geo_diloco.data.sources.guessing.suggestions import field_paths
 from geo_diloco.data.sources.guessing.token_rows import id_column, token_rows
 from geo_diloco.data.sources.rows import filters
+from geo_diloco.data.sources.rows.conversations import DISCORD_COLUMNS
 from geo_diloco.data.sources.rows.examples import DIALOGUE_TURNS_MAX, RowReader, required_paths
 from geo_diloco.data.sources.rows.messages import is_blank, key_of
 from geo_diloco.data.sources.rows.paths import first_key
@@ -118,6 +119,8 @@ def _with_cuts(
 ) -> RowReading:
     """`has_threads` says that each of several rows holds a short conversation."""
     reading = reading.model_copy(update={"pause_s": logs.pause_of(reading.rows, messages, has_threads=has_threads)})
+    if context.is_strict and messages and messages[0].keys() >= DISCORD_COLUMNS:
+        reading = reading.model_copy(update={"is_discords_table": True})
     for remark in logs.cutting_notes(reading, messages):
         context.notes.add(file.path, remark, kind=remark.partition(",")[0])
     return reading

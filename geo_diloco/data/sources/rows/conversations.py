@@ -37,6 +37,12 @@ _NOTICE = re.compile(
     r"service|notice|notification|activity|(system|service)(message|event)|missedcall|pollresult|threadcreated"
     r"|channel(namechange|iconchange|pinnedmessage|followadd)|recipient(add|remove)|(guildmember|user)join|guildboost.*"
 )
+DISCORD_COLUMNS = frozenset({"AuthorID", "Author", "Date", "Content"})
+DISCORD_NOTICE = re.compile(
+    r"Pinned a message\.|Joined the server\.|Left the group\.|Started a (thread|call( that lasted .{1,20} minutes)?)\."
+    r"|Added (a recipient|.{1,80} to the group)\.|Removed (a recipient|.{1,80} from the group)\."
+    r"|Changed the channel (icon\.|name\.|name: .{1,100})"
+)
 
 
 class Said(NamedTuple):

@@ -13,7 +13,7 @@ from geo_diloco.data.sources.fields import is_metadata_name, record_of
 from geo_diloco.data.sources.files import RECORD_BYTES_MAX, Conversation, CorpusRecord, RowReading
 from geo_diloco.data.sources.rows import filters
 from geo_diloco.data.sources.rows.columns import MEDIA_NAMES, ColumnReader
-from geo_diloco.data.sources.rows.conversations import Said, conversations, fields_among, placed
+from geo_diloco.data.sources.rows.conversations import DISCORD_NOTICE, Said, conversations, fields_among, placed
 from geo_diloco.data.sources.rows.messages import Message, is_blank, key_of, with_calls_joined
 from geo_diloco.data.sources.rows.paths import first_key
 from geo_diloco.data.sources.rows.scopes import LOWEST, Each, Scope, keys_of, text_of, with_best
@@ -191,7 +191,10 @@ class RowReader:
         text = (self._answer if is_answer else self._prompt).render(scope)
         if self._reading.pause_s is None:
             return Said(role, text)
-        return placed(role, text, scope.levels[-1], filters.path_of(self._rows.answer_if or ""))
+        said = placed(role, text, scope.levels[-1], filters.path_of(self._rows.answer_if or ""))
+        if self._reading.is_discords_table and DISCORD_NOTICE.fullmatch(text_of(scope.find(keys_of("Content")))):
+            return said._replace(is_notice=True)
+        return said
 
     def _document(self, text: str) -> CorpusRecord:
         text = self._without_end(text)

@@ -23,7 +23,7 @@ from tests.support.rows import conversations_of, records_of
 WRITERS = {
     "a.csv": table,
     "semicolons.csv": lambda rows: b"Chats of May\r\n\r\n" + table(rows, delimiter=";") + b";" * (len(rows[0]) - 1),
-    "utf16.tsv": lambda rows: table(rows, delimiter="\t").decode().encode("utf-16"),
+    "a.tsv": lambda rows: table(rows, delimiter="\t"),
     "a.xlsx": workbook,
     "a.jsonl": jsonl,
     "a.jsonl.gz": lambda rows: gzip.compress(jsonl(rows)),
@@ -321,3 +321,11 @@ def test_the_first_offer_is_the_member_who_replies_most(tmp_path):
     said += [(4, "bo", "Thank you.", None), (5, "lee", "Two lamps.", 1), (6, "bo", "Good night.", None)]
     write(tmp_path, {"a.jsonl": jsonl(rows_of(("id", "from", "text", "reply_to"), *said))})
     assert first_offer(tmp_path)["answer_if"] == "from=lee"
+
+
+def test_the_notices_in_discords_table_are_no_answers(tmp_path):
+    said = [("kim", "Is it open?"), ("lee", "Pinned a message."), ("lee", "Until two."), ("lee", "Started a thread.")]
+    rows = [{"AuthorID": 1, "Author": who, "Date": "2025-05-01 10:00", "Content": text} for who, text in said]
+    described = RowSpec(each="*", answer_if="Author=lee", prompt="{Content}", answer="{Content}")
+    (chat,) = conversations_of(find(write(tmp_path, {"a.csv": table(rows)}), chat=ChatSpec(), rows=(described,)))
+    assert [turn["content"] for turn in chat["messages"]] == ["Is it open?", "Until two."]

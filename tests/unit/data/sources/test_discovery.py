@@ -37,6 +37,12 @@ def content_for(name: str) -> bytes:
         ("train.bin", "val.bin", "input.txt prepare.py meta.pkl readme.md"),
         ("input.txt", "", "prepare.py"),
         ("a.jsonl", "", "a.jsonl.gz"),
+        ("eval.txt testing.txt usr_01.txt usr_02.txt dev/a.md test/a.md more/train.txt", "", ""),
+        ("train/a.txt train/eval.txt", "", ""),
+        ("blood_test.jsonl pulse.jsonl", "", ""),
+        ("chats-1.jsonl chats-2.jsonl", "validation.jsonl", "test.jsonl"),
+        ("train/a.jsonl", "val/a.jsonl", "train_small/a.jsonl val_small/a.jsonl val_xsmall/a.jsonl"),
+        ("train_small/a.jsonl", "val_small/a.jsonl", ""),
     ],
 )
 def test_selection(tmp_path: Path, train: str, heldout: str, left_out: str) -> None:
@@ -54,7 +60,13 @@ def test_single_names() -> None:
 def test_a_test_split_is_trained_on_only_as_the_one_named_file(tmp_path: Path) -> None:
     with pytest.raises(DataError, match=r"no training data \(test.jsonl: left out: test split"):
         find(write(tmp_path, {"test.jsonl": jsonl()}))
-    assert "named like a test split" in find(tmp_path / "test.jsonl").notes[0]
+    assert (find(tmp_path / "test.jsonl").notes, contents(find(tmp_path / "test.jsonl"))) == ([], DOCUMENTS)
+
+
+def test_an_existing_run_keeps_its_splits(tmp_path):
+    write(tmp_path, dict.fromkeys(("a.txt", "eval.txt", "testing.txt"), b"words"))
+    corpus = discover(Location(str(tmp_path)), DataSpec(), revision=1)
+    assert [[file.name for file in files] for files in (corpus.train, corpus.heldout)] == [["a.txt"], ["eval.txt"]]
 
 
 def test_glob_also_applies_to_a_substitute_folder(tmp_path: Path) -> None:

@@ -20,7 +20,8 @@ import zstandard
 
 from geo_diloco.data.sources import Location, Reader
 from geo_diloco.errors import DataError
-from tests.support.corpora import DOCUMENTS, ROWS, arrow, contents, find, jsonl, parquet, table, write, zipped
+from tests.support.corpora import DOCUMENTS, ROWS, arrow, contents, find, jsonl, parquet, table, workbook, write, zipped
+from tests.support.lab_corpora import long_window_frame
 
 BOM = b"\xef\xbb\xbf"
 IDS = np.random.default_rng(0).integers(0, 50257, 3000)
@@ -49,10 +50,10 @@ FORMS = {
     "a.jsonl": jsonl(),
     "WINDOWS.JSONL": BOM + jsonl().replace(b"\n", b"\r\n\r\n").rstrip(),
     "cr.jsonl": jsonl().replace(b"\n", b"\r"),
-    "utf16.jsonl": jsonl().decode().encode("utf-16"),
-    "cp1252.jsonl": jsonl().decode().encode("cp1252"),
     "lines.json.gz": gzip.compress(jsonl()),
     "frames.jsonl.zst": zstandard.compress(jsonl(ROWS[:50])) + zstandard.compress(jsonl(ROWS[50:])),
+    "skippable.jsonl.zst": b"\x5e\x2a\x4d\x18\x01\0\0\0x" + zstandard.compress(jsonl()),
+    "later-window.jsonl.zst": zstandard.compress(jsonl(ROWS[:50])) + long_window_frame(jsonl(ROWS[50:])),
     "a.ndjson.bz2": bz2.compress(jsonl()),
     "a.jsonl.XZ": lzma.compress(jsonl()),
     "unpacked-by-browser.jsonl.gz": jsonl(),
@@ -74,10 +75,10 @@ FORMS = {
     "excel.csv": BOM + b"sep=;\r\n" + table(renamed(" Text "), delimiter=";", quoting=csv.QUOTE_ALL),
     "title.csv": b"Gauge logs,\n\n" + table(),
     "title-review.csv": b"Gauge logs,\n,\n" + table(renamed("review")),
-    "unicode.tsv": table(delimiter="\t").decode().encode("utf-16"),
+    "tabs.tsv": table(delimiter="\t"),
     "spark.csv.gz": gzip.compress(table(doublequote=False, escapechar="\\")),
     "joined.csv": table(ROWS[:50]) + BOM + table(ROWS[50:]),
-    "review.csv": table(renamed("review"), delimiter="|").decode().encode("cp1252"),
+    "review.csv": table(renamed("review"), delimiter="|"),
     "one-column.csv": table([{"text": text} for text in DOCUMENTS]),
     "a.parquet": parquet(),
     "a.parquet.gz": gzip.compress(parquet(renamed("TEXT"))),
@@ -102,24 +103,57 @@ def test_folder_written_by_save_to_disk() -> None:
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-32"])
 def test_text_loses_no_character(tmp_path: Path, encoding: str) -> None:
     texts = ["\r\n".join(DOCUMENTS), "水位🌊" * 3000, "word " * 2000, "x" * 2047 + "\n", "x" * 1024, "x" * 1025, "x"]
-    assert contents(find(write(tmp_path, {f"{n}.txt": text.encode(encoding) for n, text in enumerate(texts)}))) == texts
+    write(tmp_path, {f"{n}.txt": text.encode(encoding) for n, text in enumerate(texts)})
+    assert contents(find(tmp_path, encoding=encoding)) == texts
+
+
+ENCODED = {
+    "cp1254": "Mağaza saat onda açılır",
+    "cp1250": "Sklep będzie otwarty",
+    "cp1252": "café",
+    "windows-1251": "Уровень воды",
+    "shift_jis": "水位の表示",
+    "utf-16": "café",
+    "utf-16-le": "plain",
+    "utf-16-be": "Уровень воды",
+}
+WRITERS = {"a.txt": lambda rows: "\n".join(row["text"] for row in rows).encode(), "a.csv": table, "a.jsonl": jsonl}
+
+
+@pytest.mark.parametrize("name", WRITERS)
+@pytest.mark.parametrize("encoding", ENCODED)
+def test_another_encoding_is_refused_until_it_is_named(tmp_path, name, encoding):
+    texts = ["plain"] * 40 + [ENCODED[encoding]]
+    write(tmp_path, {name: WRITERS[name]([{"text": each} for each in texts]).decode().encode(encoding)})
+    line = 1 if "16" in encoding else 41 + (name == "a.csv")
+    with pytest.raises(DataError, match=rf"{name}, line {line}: .*data\.encoding"):
+        find(tmp_path)
+    assert "\n".join(contents(find(tmp_path, encoding=encoding))) == "\n".join(texts)
 
 
 @pytest.mark.parametrize(
-    ("text", "encoding", "given"),
+    ("data", "given", "message"),
     [
-        ("plain\n" * 30000 + "café", "cp1252", None),
-        ("café\n" * 900, "utf-16-be", None),
-        (RUSSIAN, "cp1251", "windows-1251"),
-        (RUSSIAN, "utf-8", "windows-1251"),
-        ("水位の表示\n" * 900, "shift_jis", "shift_jis"),
+        (b"plain\n" * 30000 + b"caf\xe9", None, "line 30001: not valid utf-8"),
+        (b"plain\n" * 30000 + "appended".encode("utf-16-le"), None, "line 30001: has a zero byte"),
+        ("ééééé".encode()[:-1], None, "line 1: not valid utf-8"),
+        (b"plain\n" * 30000 + "café".encode(), "cp1252", "is UTF-8, but"),
+        (BOM + b"plain", "cp1252", "is UTF-8, but"),
+        (b"plain\n", "utf-16-le", "is UTF-8, but"),
+        ("plain".encode("utf-16"), "cp1252", "line 1: has a zero byte"),
+        ("plain\n".encode("utf-16-le"), "utf-16", "line 1: not valid utf-16"),
+        ("plain\n".encode("utf-16-le"), "utf-16-be", "another byte order"),
+        (gzip.compress("水位\n".encode("shift_jis") * 900_000 + b"\x81 "), "shift_jis", "line 900001: not valid shift"),
     ],
-    ids=lambda value: str(value)[:9],
+    ids=range(10),
 )
-def test_other_encodings(tmp_path: Path, text: str, encoding: str, given: str | None) -> None:
-    corpus = find(write(tmp_path, {"a.txt": text.encode(encoding)}), encoding=given)
-    assert contents(corpus) == [text]
-    assert bool(corpus.notes) == (given is None)
+def test_no_file_is_read_in_a_wrong_encoding(tmp_path, data, given, message):
+    with pytest.raises(DataError, match=rf"{message}.*data\.encoding"):
+        contents(find(write(tmp_path, {"a.txt": data}), encoding=given))
+
+
+def test_a_workbook_has_no_use_for_an_encoding(tmp_path):
+    assert contents(find(write(tmp_path, {"a.xlsx": workbook(ROWS)}), encoding="cp1250")) == DOCUMENTS
 
 
 SMALL = {
@@ -131,7 +165,6 @@ SMALL = {
     "unquoted.tsv": (b'id\ttext\n1\t"So\n2\tit "is" so"\n', ['"So', 'it "is" so"']),
     "commas.csv": (b"text\na, b\nc\n", ["a, b", "c"]),
     "padded.csv": (b'id, text\n1, "a, b"\n', ["a, b"]),
-    "cut.txt": ("ééééé".encode()[:-1], ["éééé\ufffd"]),
 }
 
 
@@ -230,7 +263,7 @@ BAD = {
     "labels.npy": (npy(IDS - 1000), ": a negative"),
     "lfs.parquet": (b"version https://git-lfs.github.com/spec/v1\n", ": .*git lfs pull"),
     "russian.txt": (RUSSIAN.encode("cp1251"), ", line 1: .*data.encoding"),
-    "binary.txt": (TOKENS["wide.bin"], ": binary data"),
+    "binary.txt": (TOKENS["wide.bin"], ", line 1: .*data.encoding"),
 }
 
 

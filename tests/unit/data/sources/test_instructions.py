@@ -59,11 +59,9 @@ CONTAINERS = {
     "a.csv": lambda rows: table(as_cells(rows)),
     "python.csv": lambda rows: table(as_cells(rows, repr)),
     "windows.csv": lambda rows: (
-        table(as_cells(rows), delimiter=";", lineterminator="\n").decode().replace("\n", "\r\n").encode("cp1252")
+        table(as_cells(rows), delimiter=";", lineterminator="\n").decode().replace("\n", "\r\n").encode("utf-8-sig")
     ),
-    "gaps.tsv": lambda rows: (
-        table([*as_cells(rows), dict.fromkeys(rows[0], "")], delimiter="\t").decode().encode("utf-16")
-    ),
+    "gaps.tsv": lambda rows: table([*as_cells(rows), dict.fromkeys(rows[0], "")], delimiter="\t"),
     "gaps.jsonl.gz": lambda rows: gzip.compress(b"\r\n{}\r\n" + jsonl(rows).replace(b"}\n", b"}\r\n\r\n")),
 }
 
