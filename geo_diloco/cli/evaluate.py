@@ -35,7 +35,7 @@ QUESTION_OPTIONS = (
     *("prompt", "answer", "system", "each", "best", "answer_if", "ignore_field"),
     *("messages_field", "prompt_field", "answer_field"),
 )
-READING_OPTIONS = (*QUESTION_OPTIONS, "keep_rows", "encoding", "text", "token_dtype")
+READING_OPTIONS = (*QUESTION_OPTIONS, "keep_rows", "encoding", "text", "token_dtype", "special_tokens")
 LOG_EVERY_S = 30.0
 """How often the progress is printed where there is no terminal for a bar."""
 

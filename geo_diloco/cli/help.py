@@ -19,7 +19,7 @@ _DATA_AND_FLEET = {
     "Describe the rows": "--prompt --answer --system --text --each --best --answer-if --keep-rows --ignore-field",
     "Instruction data": "--messages-field --prompt-field --answer-field --chat-template --train-on",
     "Fleet and links": "--learners --syncer-link --uplink --step-seconds",
-    "Data format": "--text-field --encoding --token-dtype",
+    "Data format": "--text-field --encoding --token-dtype --end-token --special-tokens",
 }
 SECTIONS = {
     "": {

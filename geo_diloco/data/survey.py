@@ -66,6 +66,8 @@ class Survey:
     examples: list[Example] = field(default_factory=list)
     """The sample's conversations, before they are cut."""
     skipped: Skipped = field(default_factory=Skipped)
+    separator: str | None = None
+    """The end token's spelling, if the text has it on lines of its own."""
 
     @property
     def trained_share(self) -> float:
@@ -148,7 +150,7 @@ def survey(files: FileList, spec: DataSpec, encoder: Encoder, *, length: int, bu
     records, empty, read_scale = _read_sample(files, spec.seed, budget)
     content = sum(len(each.content) for each in records)
     step = max(1, round(content / budget))
-    are_rows = all(each.is_table for each in files.train)
+    are_rows = all(each.is_table and not each.has_long_rows for each in files.train)
     common: dict[str, Any] = {
         "is_exact": read_scale == step == 1,
         "rows": round(read_scale * sum(each.ends or are_rows for each in records)),
@@ -165,9 +167,10 @@ def survey(files: FileList, spec: DataSpec, encoder: Encoder, *, length: int, bu
         scale = read_scale * content / max(1, sum(map(len, chosen)))
         tokens = round(scale * sum(map(len, examples)))
         return Survey(**common, scale=scale, tokens=tokens, examples=examples, skipped=skipped)
+    separator = encoder.spelled_separator(each.content for each in records if isinstance(each.content, str))
     pieces = records if step == 1 else [piece for each in records for piece in _pieces(each)][::step]
     scale = read_scale * content / max(1, sum(len(each.content) for each in pieces))
-    return Survey(**common, scale=scale, tokens=round(scale * encoder.count(pieces)))
+    return Survey(**common, scale=scale, tokens=round(scale * encoder.count(pieces)), separator=separator)
 
 
 def _pieces(record: CorpusRecord) -> Iterator[CorpusRecord]:
@@ -190,9 +193,11 @@ def _read_sample(files: FileList, seed: int, budget: int) -> tuple[list[CorpusRe
             records = [record for start, stop in ranges for _, record in order.read(reader, start, stop)]
             covered = sum(stop - start for start, stop in ranges)
             is_enough = len(records) >= ROWS_MIN or any(not each.ends for each in records)
-            if is_enough or covered == order.size or size >= READ_BYTES_MAX:
+            has_met_a_row = records or order.num_empty
+            if is_enough or covered == order.size or (size >= READ_BYTES_MAX and has_met_a_row):
                 return records, order.num_empty, order.size / max(1, covered)
-            size = min(READ_BYTES_MAX, size * max(2, math.ceil(1.5 * ROWS_MIN / max(1, len(records)))))
+            wanted = size * max(2, math.ceil(1.5 * ROWS_MIN / max(1, len(records))))
+            size = min(READ_BYTES_MAX, wanted) if size < READ_BYTES_MAX else 2 * size
 
 
 def _ranges(order: CorpusOrder, size: int, count: int, skip: int) -> Iterator[tuple[int, int]]:

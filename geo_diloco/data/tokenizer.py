@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import copy
 import re
 from collections.abc import Callable, Iterable, Iterator
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
@@ -41,6 +43,8 @@ class Encoder:
         """Called after the first batch, and then each time the total has doubled, from a million tokens on."""
         self.continues_text = False
         """Whether the pieces of a long text give the ids of the whole. Runs before `READING_REVISION` 1 differ."""
+        self.keeps_spellings = False
+        """Whether a text that spells a special token, as HTML's `</s>` does, stays text."""
         self._total = self._report_at = 0
         self._tokenizer = tokenizer
         self._pool: TokenizerPool | None = None
@@ -54,6 +58,11 @@ class Encoder:
     def concurrency(self) -> int:
         """How many threads may call `encode` at once."""
         return 1 if self._pool is None else 1 + self._pool.size
+
+    def end_with(self, token: int) -> None:
+        """Use this in place of the tokenizer's end token."""
+        self._end = [token]
+        self._narrowest = np.promote_types(self._narrowest, np.min_scalar_type(token))
 
     def use_workers(self, cores: int, has_room: Callable[[int], bool], warn: Callable[[str], None]) -> None:
         """Tokenise in a `TokenizerPool` from now on."""
@@ -81,6 +90,14 @@ class Encoder:
     def count(self, records: Iterable[CorpusRecord]) -> int:
         """Return the number of tokens of text records."""
         return sum(map(len, self._parts(records)))
+
+    def spelled_separator(self, texts: Iterable[str]) -> str | None:
+        """Return the end token's spelling if that stays text, although it has a line of its own in one of these."""
+        spelling = self._tokenizer.eos_token if self.keeps_spellings and self._tokenizer is not None else None
+        if spelling is None:
+            return None
+        line = re.compile(rf"\n{re.escape(spelling)}\r?\n")
+        return spelling if any(map(line.search, texts)) else None
 
     def prompt(self, text: str) -> list[int]:
         """Return the tokens of a document's beginning."""
@@ -157,7 +174,23 @@ class Encoder:
         if self._tokenizer is None or not texts:
             return [np.frombuffer(text.encode("utf-8", "surrogateescape"), np.uint8) for text in texts]
         texts = [text.encode("utf-8", "surrogateescape").decode("utf-8", "replace") for text in texts]
-        return [each.ids for each in self._tokenise(texts)]
+        encoded = [each.ids for each in self._tokenise(texts)]
+        for place, ids in enumerate(encoded if self.keeps_spellings else ()):
+            if not self._special.isdisjoint(ids):
+                encoded[place] = tokenise(self._without_special, [texts[place]])[0].ids
+        return encoded
+
+    @cached_property
+    def _special(self) -> frozenset[int]:
+        return frozenset(index for index, token in self._tokenizer.added_tokens_decoder.items() if token.special)
+
+    @cached_property
+    def _without_special(self) -> Any:
+        """A copy, because the option changes a tokenizer, and threads share that."""
+        tokenizer = copy.deepcopy(self._tokenizer)
+        tokenizer.split_special_tokens = True
+        tokenise(tokenizer, [""])  # applies the option, before threads share the copy
+        return tokenizer
 
     def _tokenise(self, texts: list[str], *, offsets: bool = False) -> list[Encoding]:
         if not texts:

@@ -320,7 +320,9 @@ class DataSpec:
     mask_documents: bool = field(default=False, metadata=OPTIONAL, repr=False)
     """The documents in a sequence of plain text do not attend to each other."""
     end_token: int | None = field(default=None, metadata=OPTIONAL, repr=False)
-    """The id that ends a tokenised document, in place of the tokenizer's. `start` writes it for `mask_documents`."""
+    """The id that ends each document, in place of the tokenizer's. `start` writes it for `mask_documents`."""
+    special_tokens: bool = field(default=False, metadata=OPTIONAL, repr=False)
+    """A special token's spelling in the data, such as `<|endoftext|>`, is that token and not text."""
 
     @property
     def has_masks(self) -> bool:

@@ -9,16 +9,18 @@ from contextlib import closing, suppress
 from dataclasses import replace
 from functools import cache, partial
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from torch import nn
 
 from geo_diloco.common.confinement import LentFolder
+from geo_diloco.common.observability import printable
 from geo_diloco.data.chat.encoder import ChatEncoder
 from geo_diloco.data.chat.template import install_template, read_templates
 from geo_diloco.data.index import FileList
+from geo_diloco.data.recorded_tokenizers import check_recorded_tokenizers
 from geo_diloco.data.sources import Corpus, DataFile, Location, discover, is_remote
-from geo_diloco.data.sources.advice import DataAdvice
+from geo_diloco.data.sources.advice import DataAdvice, Doubt
 from geo_diloco.data.sources.context import READING_REVISION, Released, SpecialTokens
 from geo_diloco.data.sources.discovery import holds_token_files
 from geo_diloco.data.tokenizer import Encoder, load_encoder
@@ -26,6 +28,7 @@ from geo_diloco.data.tokenizer_files import load_tokenizer, open_tokenizer
 from geo_diloco.errors import DataError, ModelError
 from geo_diloco.manifest import CHAT_REVISION, ChatSpec, DataSpec, RunManifest
 from geo_diloco.models.builder import GENERATION_CONFIG, shared_skeleton, vocabulary_of
+from geo_diloco.models.end_token import end_token
 from geo_diloco.models.hub import tokenizer_source
 from geo_diloco.models.isolation import is_recurrent, isolates, may_isolate
 
@@ -59,9 +62,19 @@ def list_files(
     assets, revision, recorded = run or (None, READING_REVISION, ())
     special = cache(partial(special_tokens, manifest, assets))
     find = partial(discover, vocabulary=vocabulary_of(manifest.model), revision=revision, special_tokens=special)
-    corpus = find(Location(source, lent=lent), part, released=released, advice=advice, recorded=recorded)
+    location = Location(source, lent=lent)
+    corpus = find(location, part, released=released, advice=advice, recorded=recorded)
     for line in corpus.notes:
         note(line)
+    if revision >= 2 and manifest.data.tokenizer != "bytes":
+        load = cache(partial(_tokenizer, manifest, assets))
+        for name in check_recorded_tokenizers(location, corpus.train, manifest.data.tokenizer, load):
+            problem = printable(f"{source}: its ids are those of {name!r}, which can't be opened to compare with")
+            problem += "; unless that is this model's tokenizer, they mean other words to the model"
+            if advice is None:
+                note(problem)
+            else:
+                advice.doubts.append(Doubt(problem, [], corpus.train[0].path))
     files = FileList.of(corpus)
     if part.test_source is None:
         return files
@@ -78,24 +91,25 @@ def list_files(
     return _with_test_files(files, test)
 
 
+def _tokenizer(manifest: RunManifest, assets: Path | None) -> Any:
+    if assets is None:
+        return open_tokenizer(manifest.data.tokenizer, tokenizer_source(manifest).revision)
+    return load_tokenizer(assets / "tokenizer")
+
+
 def special_tokens(manifest: RunManifest, assets: Path | None) -> SpecialTokens:
-    """The end token is `data.end_token`, or else the tokenizer's, or else that of the model's config."""
-    data = manifest.data
-    if data.tokenizer == "bytes":
-        config = manifest.model.config or {}
-        stated = (config.get("text_config") or {}).get("eos_token_id", config.get("eos_token_id"))
-        first = next(iter(stated), None) if isinstance(stated, list | tuple) else stated
-        special = SpecialTokens(first if type(first) is int and first >= 0 else None)
-    elif assets is None:
-        special = SpecialTokens.of(open_tokenizer(data.tokenizer, tokenizer_source(manifest).revision))
-    else:
-        special = SpecialTokens.of(load_tokenizer(assets / "tokenizer"))
-    if data.end_token is None:
-        return special
-    if (size := vocabulary_of(manifest.model)) is not None and data.end_token >= size:
-        problem = f"data.end_token = {data.end_token} is outside the model's vocabulary of {size}"
-        raise DataError(problem, remedy="set it to the id that ends your documents")
-    return special._replace(end=data.end_token, ids=frozenset({data.end_token}))
+    tokenizer = None if manifest.data.tokenizer == "bytes" else _tokenizer(manifest, assets)
+    special = SpecialTokens(None) if tokenizer is None else SpecialTokens.of(tokenizer)
+    if manifest.data.end_token is not None:
+        special = special._replace(ids=frozenset({manifest.data.end_token}))
+    return special._replace(end=end_token(manifest, tokenizer), is_of_run=True)
+
+
+def stop_at_end_token(manifest: RunManifest, assets: Path) -> None:
+    """Let the export's generation end where the run's documents do."""
+    is_chosen = manifest.data.tokenizer != "bytes" or manifest.data.end_token is not None
+    if is_chosen and manifest.data.own != "script" and (assets / GENERATION_CONFIG).exists():
+        _stop_generation_at(special_tokens(manifest, assets).end, assets / GENERATION_CONFIG)
 
 
 def prepare_masks(manifest: RunManifest, assets: Path, model: nn.Module | None = None) -> RunManifest:
@@ -168,7 +182,7 @@ def prepare_chat(manifest: RunManifest, assets: Path, note: Note, model: nn.Modu
 
 
 def _stop_generation_at(token: int | None, path: Path) -> None:
-    """Add the template's end-of-turn token to the generation config's stop tokens. Base models often lack it."""
+    """Add a token to the generation config's stop tokens. Base models often lack the one that ends a turn."""
     with suppress(FileNotFoundError):
         config = json.loads(path.read_bytes())
         known = config.get("eos_token_id")
@@ -188,4 +202,7 @@ def run_encoder(manifest: RunManifest, assets: Path | None, revision: int = READ
         folder = assets / "tokenizer"
         encoder = ChatEncoder(load_tokenizer(folder), read_templates(folder), spec, vocabulary=vocabulary)
     encoder.continues_text = revision >= 1
+    encoder.keeps_spellings = revision >= 2 and not spec.special_tokens
+    if revision >= 2 and spec.end_token is not None:
+        encoder.end_with(spec.end_token)
     return encoder

@@ -57,6 +57,7 @@ from geo_diloco.models.builder import (
     shared_skeleton,
     vocabulary_of,
 )
+from geo_diloco.models.end_token import with_end_token
 from geo_diloco.models.experts import check_balance
 from geo_diloco.models.families import other_modalities, other_task
 from geo_diloco.models.frozen import expand_on_use
@@ -310,7 +311,7 @@ def write_tokenizer(manifest: RunManifest, assets: Path, note: Note) -> RunManif
     if name == "bytes":
         if bos:
             raise ModelError(no_bos)
-        return replace(manifest, data=replace(manifest.data, bos=None))
+        return with_end_token(replace(manifest, data=replace(manifest.data, bos=None)), None)
     tokenizer = open_tokenizer(name, tokenizer_source(manifest).revision)
     if spec.architecture is not None:  # only the script encodes text
         tokenizer.save_pretrained(str(assets / "tokenizer"))
@@ -329,6 +330,7 @@ def write_tokenizer(manifest: RunManifest, assets: Path, note: Note) -> RunManif
         note(f"{problem}; text that contains the extra added tokens can't be trained on")
     if bos and tokenizer.bos_token_id is None:
         raise ModelError(no_bos)
+    manifest = with_end_token(manifest, tokenizer)
     save_tokenizer(tokenizer, assets / "tokenizer")
     return replace(manifest, data=replace(manifest.data, bos=(adds_bos(tokenizer) if bos is None else bos) or None))
 

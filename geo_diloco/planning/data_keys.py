@@ -26,7 +26,12 @@ _SOURCE_OPTIONS = {
     **{key: key for key in (*COLUMN_OPTIONS, "encoding", "token_dtype", "keep_rows")},
     "ignored_fields": "ignore_field",
 }
-OPTION_OF_KEY = {**_SOURCE_OPTIONS, "sequence_length": "sequence_length", "chat.template": "chat_template"}
+_TOKEN_OPTIONS = ("end_token", "special_tokens")
+OPTION_OF_KEY = {
+    **_SOURCE_OPTIONS,
+    **{key: key for key in ("sequence_length", *_TOKEN_OPTIONS)},
+    "chat.template": "chat_template",
+}
 """Maps keys of the section to the options that set them, so that messages can name the option."""
 
 
@@ -36,6 +41,11 @@ def data_keys(request: RunRequest) -> dict[str, object]:
     Chat settings are included unless the flags ask for a single source of plain text. They make a source that has both
     conversations and a text column be read as conversations.
     """
+    tokens = {key: value for key in _TOKEN_OPTIONS if (value := getattr(request, key)) is not getattr(RunRequest, key)}
+    return _source_keys(request) | tokens
+
+
+def _source_keys(request: RunRequest) -> dict[str, object]:
     sources = list(map(source_path, request.data or ()))
     weights = request.weight
     dependent = ("chat_template", "train_on", "weight", *_SOURCE_OPTIONS.values(), *ROW_OPTIONS)

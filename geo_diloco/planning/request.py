@@ -132,6 +132,12 @@ class RunRequest:
     snapshot: str | None = field(
         default=None, metadata=_help("The snapshot that --from begins with. [default: the newest model]", "best|N")
     )
+    end_token: int | None = field(
+        default=None, metadata=_help("The id that ends each document. [default: the tokenizer's]", "ID")
+    )
+    special_tokens: bool = field(
+        default=False, metadata=_help("Read spellings such as <|endoftext|> in the data as tokens, not as text.")
+    )
 
     @property
     def describes_fleet(self) -> bool:

@@ -56,7 +56,7 @@ COMMANDS: dict[str, list[str]] = {
     "evaluate": [
         *("--answer", "--answer-field", "--answer-if", "--best", "--compare", "--device", "--each", "--encoding"),
         *("--ignore-field", "--json", "--keep-rows", "--max-tokens", "--messages-field", "--predictions"),
-        *("--prompt", "--prompt-field", "--system", "--text", "--token-dtype"),
+        *("--prompt", "--prompt-field", "--special-tokens", "--system", "--text", "--token-dtype"),
     ],
     "dashboard": ["--allow-host", "--contact", "--listen"],
     "demo": [
@@ -83,6 +83,7 @@ COMMANDS: dict[str, list[str]] = {
         "--device",
         "--each",
         "--encoding",
+        "--end-token",
         "--epochs",
         "--factory",
         "--force",
@@ -110,6 +111,7 @@ COMMANDS: dict[str, list[str]] = {
         "--script",
         "--sequence-length",
         "--snapshot",
+        "--special-tokens",
         "--step-seconds",
         "--syncer-link",
         "--system",

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import copy
+import json
+import re
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import cached_property
 from typing import Any
 
 import numpy as np
@@ -14,7 +18,9 @@ from geo_diloco.data.chat.packing import START, TOKEN, TRAINED, pack
 from geo_diloco.data.chat.sandbox import Renderer
 from geo_diloco.data.chunks import record_hash
 from geo_diloco.data.sources import Conversation, CorpusRecord
+from geo_diloco.data.sources.rows.tokens import is_tokenised_example
 from geo_diloco.data.tokenizer import BATCH_CHARACTERS, Encoder
+from geo_diloco.data.tokenizer_pool import tokenise
 from geo_diloco.errors import DataError
 from geo_diloco.manifest import DataSpec
 
@@ -32,6 +38,11 @@ REASONS = {
     "template": "refused by the chat template",
 }
 """Why conversations are skipped, by code."""
+_BREAK = "\ufdd0"
+"""Hides a special token's spelling in a message from the tokenizer, which then removes it. It is no character."""
+_SAMPLE_CHAT = json.dumps(
+    {"messages": [{"role": role, "content": "a"} for role in ("system", "user", "assistant", "user", "assistant")]}
+).encode()
 
 Example = NDArray[np.uint32]
 """Token ids with the flags of `packing`."""
@@ -67,7 +78,6 @@ class ChatEncoder(Encoder):
         if not tokenizer.is_fast:
             raise DataError("chat data needs a tokenizer with a tokenizer.json; set data.tokenizer to one that has it")
         self._chat, self._length = spec.chat, spec.sequence_length
-        self._special = {index for index, token in tokenizer.added_tokens_decoder.items() if token.special}
         self._renderer = Renderer(templates, tokenizer.special_tokens_map, spec.chat.revision)
 
     def close(self) -> None:
@@ -106,9 +116,15 @@ class ChatEncoder(Encoder):
 
     def examples(self, conversations: Sequence[bytes], length: int, skipped: Skipped) -> Iterator[Example]:
         """Yield the example of each usable conversation. One with over `length` tokens may be incomplete."""
-        for batch in _batches(conversations, skipped):
+        for each in filter(is_tokenised_example, conversations):
+            example = self._given(each)
+            if (example & TRAINED).any():
+                yield example
+            else:
+                skipped.add("no_answer")
+        for batch in _batches([each for each in conversations if not is_tokenised_example(each)], skipped):
             results = []
-            for result in self._renderer.render(batch):
+            for result in self._renderer.render(list(map(self._with_breaks, batch))):
                 if "skipped" in result:
                     skipped.add(result["skipped"], result["detail"])
                 elif not result["spans"] and self._chat.train_on == "assistant":
@@ -117,8 +133,53 @@ class ChatEncoder(Encoder):
                     results.append(result)
             limit = TOKEN_CHARACTERS_MAX * (length + 1)
             texts = [each["text"][:limit].encode("utf-8", "replace").decode() for each in results]
-            for result, encoding in zip(results, self._tokenise(texts, offsets=True), strict=True):
+            for result, text, encoding in zip(results, texts, self._tokenise(texts, offsets=True), strict=True):
+                if self.keeps_spellings and _BREAK in text:
+                    (encoding,) = tokenise(self._removing_breaks, [text], offsets=True)
                 yield self._labelled(encoding, result["spans"])
+
+    def _given(self, conversation: bytes) -> Example:
+        try:
+            example = json.loads(conversation)
+            tokens = np.array(example["ids"], np.uint32).reshape(-1)
+            is_trained = np.array(example["trained"], bool).reshape(len(tokens))
+        except (ValueError, KeyError, TypeError, OverflowError, RecursionError) as error:
+            raise DataError("an example of the run's corpus has invalid token ids; tell the run's owner") from error
+        self._check_vocabulary(tokens)
+        return _flagged(tokens, is_trained | (self._chat.train_on == "all"))
+
+    def _with_breaks(self, conversation: bytes) -> bytes:
+        if not self.keeps_spellings or not self._frame.search(conversation.decode("utf-8", "replace")):
+            return conversation
+        try:
+            parsed = json.loads(conversation)
+            for message in parsed["messages"]:
+                for key in message.keys() & {"content", "reasoning_content"}:
+                    message[key] = self._frame.sub(lambda found: found[0][0] + _BREAK + found[0][1:], message[key])
+        except (ValueError, KeyError, TypeError, AttributeError, RecursionError):  # the renderer skips and counts it
+            return conversation
+        return json.dumps(parsed).encode()
+
+    @cached_property
+    def _frame(self) -> re.Pattern[str]:
+        """Matches the tokens around texts and turns. Others, as for reasoning or tools, belong inside a message."""
+        tokenizer = self._tokenizer
+        rendered = self._renderer.render([_SAMPLE_CHAT])[0].get("text", self._renderer.ending)
+        named = (tokenizer.bos_token, tokenizer.eos_token, tokenizer.pad_token, tokenizer.unk_token)
+        spellings = (each.content for each in tokenizer.added_tokens_decoder.values() if each.special)
+        frame = (each for each in spellings if (each in named or each in rendered) and "think" not in each)
+        return re.compile("|".join(map(re.escape, frame)) or "(?!)")
+
+    @cached_property
+    def _removing_breaks(self) -> Any:
+        """A tokenizer looks for special tokens first, and normalises the text between them afterwards."""
+        from tokenizers import normalizers
+
+        tokenizer = copy.deepcopy(self._tokenizer)
+        backend = tokenizer.backend_tokenizer
+        own = [] if backend.normalizer is None else [backend.normalizer]
+        backend.normalizer = normalizers.Sequence([normalizers.Replace(_BREAK, ""), *own])
+        return tokenizer
 
     def _labelled(self, encoding: Any, spans: list[list[int]]) -> Example:
         tokens = np.array(encoding.ids, np.uint32)
@@ -131,9 +192,13 @@ class ChatEncoder(Encoder):
             # Some templates leave the end of a turn outside their markers, or let the next role's token end it.
             takes_next = not has_end and last < len(tokens) and int(tokens[last]) in self._special
             is_trained[first : last + takes_next] = True
-        tokens[is_trained] |= TRAINED
-        tokens[:1] = tokens[:1] & TOKEN | START  # the first token has nothing to be predicted from
-        return tokens
+        return _flagged(tokens, is_trained)
+
+
+def _flagged(tokens: Example, is_trained: NDArray[np.bool_]) -> Example:
+    tokens[is_trained] |= TRAINED
+    tokens[:1] = tokens[:1] & TOKEN | START  # the first token has nothing to be predicted from
+    return tokens
 
 
 def _batches(conversations: Sequence[bytes], skipped: Skipped) -> Iterator[list[bytes]]:

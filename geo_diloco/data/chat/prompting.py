@@ -15,6 +15,7 @@ from geo_diloco.common.scoring import form_of, json_value
 from geo_diloco.data.chat.template import can_switch_thinking, read_templates
 from geo_diloco.data.chunks import decode_chunk
 from geo_diloco.data.sources import Conversation
+from geo_diloco.data.sources.rows.tokens import is_tokenised_example
 from geo_diloco.data.tokenizer_files import load_tokenizer
 from geo_diloco.manifest import DataSpec, RowSpec
 from geo_diloco.manifest.templates import parse_template
@@ -120,7 +121,7 @@ class ChatHabits:
             self._tools[()] = None
         for count, chunk in enumerate(chunks, 1):
             for record in decode_chunk(chunk):
-                if isinstance(record.content, Conversation):
+                if isinstance(record.content, Conversation) and not is_tokenised_example(record.content):
                     self._add(record.content)
             if count >= SAMPLED_CHUNKS and not (self._may_share or self._may_share_tools):
                 return

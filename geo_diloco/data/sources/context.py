@@ -29,6 +29,8 @@ class SpecialTokens(NamedTuple):
     end: int | None
     ids: frozenset[int] | None = None
     padding: int | None = None
+    is_of_run: bool = False
+    """Whether a model is to learn `end`, so that no other token may stand for it."""
 
     @classmethod
     def of(cls, tokenizer: Any) -> SpecialTokens:

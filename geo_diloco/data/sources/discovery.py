@@ -131,6 +131,12 @@ def _of_one_kind(
     is_chat = 2 * sum(file.weight for file in train if file.is_chat) > sum(file.weight for file in train)
     if context.spec.own_rows and any(file.reading for file in train):
         is_chat = context.spec.own_rows[0].is_chat
+    masked = [file.path for file in train if file.has_loss_mask]
+    is_chat = is_chat or bool(masked)
+    if masked and not all(file.is_chat for file in train):
+        where = printable(context.opener.location.describe(masked[0]))
+        problem = f"{where}: has a loss mask that hides tokens, unlike other files of its source"
+        raise DataError(problem, remedy="give each kind as a source of its own, in a mixture")
     kinds = "text beside conversations" if is_chat else "conversations beside text"
     others = {file.path for file in (*train, *heldout) if file.is_chat != is_chat}
     context.notes.forget(others)

@@ -18,7 +18,7 @@ SEEK_POINTS_MAX = 1024
 AT_WORDS = "<words>"
 """The `field` of a text file that is cut between words. Earlier releases would refuse a key of its own."""
 
-Format = Literal["text", "jsonl", "json", "csv", "parquet", "arrow", "mds", "tokens", "whatsapp"]
+Format = Literal["text", "jsonl", "json", "csv", "parquet", "arrow", "mds", "tokens", "masked", "whatsapp"]
 Compression = Literal["gzip", "zstd", "bz2", "xz"]
 
 
@@ -85,6 +85,10 @@ class TokenRows(BaseModel):
     """The token to drop from both ends."""
     end: _TokenId | None = None
     """The token to add, unless the document ends with it."""
+    loss: _Names | None = Field(default=None, exclude_if=_is_unset)
+    """The columns that say which tokens are trained on."""
+    are_examples: bool = Field(default=False, exclude_if=lambda value: not value)
+    """Whether those hide any token in the first rows. If not, they may hide none later."""
 
 
 class RowReading(BaseModel):
@@ -157,6 +161,8 @@ class DataFile(BaseModel):
     dtype: Annotated[str, Field(pattern=r"^[<>|][iu][1248]$")] = "<u2"
     seek_points: Annotated[tuple[_Count, ...], Field(max_length=SEEK_POINTS_MAX)] = ()
     """Byte offsets of rows in a large CSV, JSON or Arrow file."""
+    has_long_rows: bool | None = Field(default=None, exclude_if=_is_unset)
+    """Whether long texts in a JSON file are read in pieces, as a text file is."""
     end_token: _TokenId | None = Field(default=None, exclude_if=_is_unset)
     """The token to add after each document of a Megatron file, unless the document ends with it."""
 
@@ -167,9 +173,15 @@ class DataFile(BaseModel):
 
     @property
     def is_chat(self) -> bool:
+        """Whether the records are whole examples, with a loss on some of their tokens."""
         if self.reading is not None:
-            return self.reading.rows.is_chat
-        return self.columns is not None and self.columns.text is None
+            return self.reading.rows.is_chat or self.has_loss_mask
+        return self.has_loss_mask or (self.columns is not None and self.columns.text is None)
+
+    @property
+    def has_loss_mask(self) -> bool:
+        tokens = self.reading and self.reading.tokens
+        return self.format == "masked" or bool(tokens and tokens.are_examples)
 
     @property
     def is_log(self) -> bool:
@@ -178,11 +190,11 @@ class DataFile(BaseModel):
 
     @property
     def is_table(self) -> bool:
-        return self.format not in ("text", "tokens")
+        return self.format not in ("text", "tokens", "masked")
 
     @property
     def holds_tokens(self) -> bool:
-        return self.format == "tokens" or (self.reading is not None and self.reading.tokens is not None)
+        return self.format in ("tokens", "masked") or (self.reading is not None and self.reading.tokens is not None)
 
     @property
     def is_filtered(self) -> bool:
@@ -194,7 +206,7 @@ class DataFile(BaseModel):
 
 
 class Conversation(bytes):
-    """UTF-8 JSON with `messages` and optionally `tools`, in the form that chat templates take."""
+    """UTF-8 JSON with `messages` and optionally `tools`, as chat templates take them, or a `tokenised_example`."""
 
 
 class CorpusRecord(NamedTuple):

@@ -15,6 +15,10 @@ from geo_diloco.data.sources.streams import FormatError
 INDEX_BYTES_MAX = 64 << 20
 """A larger index of MDS shards is left out without a check that its shards are there."""
 REWRITE = "save the samples as Parquet, JSON Lines or MDS, or their tokens as .npy files"
+MASK_REMEDY = (
+    "save each example as a row with `input_ids` and `labels` in Parquet or JSON Lines, or to train on all tokens, "
+    "move the mask away"
+)
 
 _HEAD_BYTES = 1 << 16
 _INDEX_NAME = re.compile(r"(.*[._-])?(index|shardindex|shards|wids-meta)\.json")
@@ -32,6 +36,8 @@ _CACHE = re.compile(
     r"|shard\.\d+\.\w+\.meta(\.\w+)?"  # MDS with JSON or CSV shards
 )
 _SIDE_ARRAY = re.compile(r"(?i)(.*[._-])?(idx|index|indices|offsets?|lengths?|lens|sizes|masks?|labels)([._-].*)?")
+_LOSS_MASK = re.compile(r"(?i)(?!.*attention)(.*[._-])?(masks?|labels)([._-].*)?")
+_IDS_WORD = re.compile(r"(token_ids|input_ids|tokens)(?=[^/]*\.(npy|bin)$)")
 _MEDIA = frozenset(
     "jpg jpeg png gif webp bmp tif tiff svg ico heic mp3 wav flac ogg opus m4a mp4 mov mkv webm avi".split()  # noqa: SIM905
 )
@@ -40,6 +46,8 @@ _MEDIA = frozenset(
 def without_loader_files(context: Context, files: list[DataFile], *, is_whole: bool) -> list[DataFile]:
     """Leave out indexes and caches. `is_whole` says that no glob chose the files. Raises DataError."""
     names = {file.path for file in files}
+    if context.is_strict:
+        files = _without_masks(context, files)
     has_shards = any(file.member is not None or _is_tokens(file) for file in files)
     kept = []
     for file in files:
@@ -60,6 +68,29 @@ def without_loader_files(context: Context, files: list[DataFile], *, is_whole: b
 
 def _is_tokens(file: DataFile) -> bool:
     return parse_name(file.path).format == "tokens"
+
+
+def mask_names(file: DataFile) -> list[str]:
+    """Return the names that a token file's loss mask may have."""
+    if file.member is not None:
+        return []
+    if file.name.endswith(".ds"):
+        return [f"{file.name}.loss"]
+    words = ("labels_mask", "label_mask", "loss_mask") if _IDS_WORD.search(file.name) else ()
+    return [_IDS_WORD.sub(word, file.name, count=1) for word in words]
+
+
+def _without_masks(context: Context, files: list[DataFile]) -> list[DataFile]:
+    """Leave out the loss masks that are read with their tokens, and refuse any other."""
+    arrays = [each for each in files if _is_tokens(each) and not is_hidden(each.path)]
+    paired = {name for each in arrays for name in mask_names(each)}
+    masks = [each for each in arrays if _LOSS_MASK.fullmatch(parse_name(each.path).stem.rpartition("/")[2])]
+    has_tokens = len(masks) < len(arrays)
+    for file in (*(masks if has_tokens else ()), *(each for each in files if each.path.endswith(".ds.loss"))):
+        if file.path not in paired:
+            with context.opener.reporting(file):
+                raise FormatError("is named like a loss mask, but its token file is not known", remedy=MASK_REMEDY)
+    return [each for each in files if each.path not in paired]
 
 
 def _without_side_arrays(context: Context, files: list[DataFile]) -> list[DataFile]:

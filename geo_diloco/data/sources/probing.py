@@ -76,7 +76,7 @@ def _format_of(context: Context, file: DataFile, head: bytes) -> Format:
 
 def _with_seek_points(context: Context, file: DataFile) -> DataFile:
     """Record some row offsets in one pass, because CSV and JSON rows cannot be found from the middle of a file."""
-    step = max(_SEEK_BYTES, file.extent // SEEK_POINTS_MAX + 1)
+    step = max(_SEEK_BYTES, file.extent // SEEK_POINTS_MAX + 1, file.granule)
     points = [0]
     for position, _ in handler(file.format).scan(context.opener, _one_record_a_row(file), 0):
         if position >= points[-1] + step:
@@ -87,6 +87,7 @@ def _with_seek_points(context: Context, file: DataFile) -> DataFile:
 
 def _one_record_a_row(file: DataFile) -> DataFile:
     """Return a file whose scan gives the offsets of the rows themselves, and parses none."""
+    file = file.replace(has_long_rows=None)
     if file.reading is None:
         return file
     rows = file.reading.rows

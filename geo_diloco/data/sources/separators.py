@@ -8,8 +8,10 @@ from typing import Any
 
 from numpy.typing import NDArray
 
+from geo_diloco.data.sources.advice import Alternative
 from geo_diloco.data.sources.context import Context, SpecialTokens
 from geo_diloco.data.sources.files import DataFile
+from geo_diloco.data.sources.streams import FormatError
 
 
 def missing_separator(context: Context, file: DataFile, documents: Sequence[NDArray[Any]]) -> int | None:
@@ -20,11 +22,11 @@ def missing_separator(context: Context, file: DataFile, documents: Sequence[NDAr
         return None
     special = context.special_tokens()
     end = _own_separator(documents, special)
+    if context.is_strict and special.is_of_run:
+        _check_is_the_runs(end, special)
     if end is None:
         end = special.end
     if end is None:
-        problem = "its documents are joined without an end token, because the model names none"
-        context.notes.add(file.path, f"{problem}; set data.end_token to its id")
         return None
     lacking = [each for each in documents if each[-1] != end]
     holds_it_elsewhere = 2 * sum(end in each for each in lacking) > len(documents)
@@ -32,6 +34,19 @@ def missing_separator(context: Context, file: DataFile, documents: Sequence[NDAr
         return None
     context.notes.add(file.path, f"adding the end token (id {end}) after each document that lacks it")
     return end
+
+
+def _check_is_the_runs(own: int | None, special: SpecialTokens) -> None:
+    if own is None and special.end is None:
+        problem = "no token ends its documents, and the model names none"
+        raise FormatError(problem, remedy="set data.end_token to the id that is to end them")
+    if own is not None and own != special.end:
+        models = "the model names none" if special.end is None else f"the model's end token is {special.end}"
+        raise FormatError(
+            f"its documents end with id {own}, but {models}",
+            remedy="set data.end_token to the one at which the model is to stop",
+            alternatives=[Alternative(f"make {own} the end token", {"end_token": own})],
+        )
 
 
 def _own_separator(documents: Sequence[NDArray[Any]], special: SpecialTokens) -> int | None:

@@ -55,8 +55,9 @@ class TextTotals:
 class TextFiles:
     """The held-out files of a source if it has some, and otherwise all of them."""
 
-    def __init__(self, location: Location, find: Callable[..., Corpus]) -> None:
-        """`find` is `discover` for this source."""
+    def __init__(self, location: Location, find: Callable[..., Corpus], *, special_tokens: bool = False) -> None:
+        """`find` is `discover` for this source. For `special_tokens`, see `DataSpec`."""
+        self._special_tokens = special_tokens
         self._location = location
         self._find = find
         corpus = find()
@@ -95,6 +96,7 @@ class TextFiles:
         has_bos = chat.tokenizer is not None and adds_bos(chat.tokenizer)
         encoder = Encoder(chat.tokenizer, vocabulary=vocabulary, bos=has_bos)
         encoder.continues_text = True
+        encoder.keeps_spellings = not self._special_tokens
         step = sizes.sequence_length - 1
         pass_tokens = step * max(1, PASS_TOKENS // step)
         pending = np.empty(0, np.uint32)

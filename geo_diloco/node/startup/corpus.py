@@ -44,7 +44,7 @@ from geo_diloco.data.tokenizer import Encoder
 from geo_diloco.errors import DataError, ModelError
 from geo_diloco.manifest import SCRIPT_SHARES, DataSpec, Digest, RunManifest
 from geo_diloco.models.builder import vocabulary_of
-from geo_diloco.models.corpus import RunReading, list_files, prepare_chat, prepare_masks, run_encoder
+from geo_diloco.models.corpus import RunReading, list_files, prepare_chat, prepare_masks, run_encoder, stop_at_end_token
 from geo_diloco.models.template_tokens import untrained_template_tokens
 from geo_diloco.node.corpus_index import FILES_ASSET, INDEX_ASSET, SPANS_ASSET, asset_name, read_files, read_index
 from geo_diloco.node.folder.corpus_summary import CorpusSummary, has_summary, read_summary, write_summary
@@ -60,6 +60,7 @@ from geo_diloco.runtime.storage.disk import atomic_write
 
 REMOTE_SCAN_BYTES_MAX = 256 << 20
 """A larger remote corpus is downloaded at founding only if it is to be served."""
+END_TOKEN_CHUNKS = 64
 
 
 def chunk_ref(chunk: Chunk) -> BlobRef:
@@ -129,6 +130,7 @@ def prepare_corpus(
     if spec.chat is not None:
         manifest = prepare_chat(manifest, store.root, note, model)
     manifest = prepare_masks(manifest, store.root, model)
+    stop_at_end_token(manifest, store.root)
     guesses = [tuple(each for each in part.rows if each.guessed) for part in spec.parts()]
     if spec.own is not None:
         write_summary(store.root, CorpusSummary(reading_revision=READING_REVISION))
@@ -293,10 +295,8 @@ def _build_index(
             store.blobs.origins.append(ServedFiles(files, Path(files.root), index, spec, log))
         source = ChunkSource(spec, index, _scanned_chunks(reader, index, spec, store), encoder)
         heldout = source.heldout()
-        if spec.mask_documents and files.is_tokenised and spec.end_token not in heldout:
-            problem = f"the held-out tokens have no end token (id {spec.end_token}), so perhaps nothing is masked"
-            remedy = "if another id ends the documents, set data.end_token to it"
-            log.note("data", f"{source_name(spec.source)}: {problem}; {remedy}", level="warning")
+        if spec.mask_documents and files.is_tokenised:
+            _check_has_end_token(source, spec)
         if not len(heldout):
             why = f"{source_name(spec.source)} is too small to hold out a sequence"
             log.note("data", f"{why}, so no held-out loss will be measured on it; add data", level="warning")
@@ -313,6 +313,15 @@ def _build_index(
     if not spec.serve and not remote:
         log.note("data", "the corpus stays on this machine: learners need a copy, or set serve = true under [data]")
     return indexer
+
+
+def _check_has_end_token(source: ChunkSource, spec: DataSpec) -> None:
+    numbers = range(HELDOUT, min(source.num_chunks, END_TOKEN_CHUNKS))
+    if not any(spec.end_token in source.tokens(number) for number in numbers):
+        raise DataError(
+            f"{source_name(spec.source)}: its first chunks have no end token (id {spec.end_token}) to mask at",
+            remedy="set data.end_token to the id that ends its documents, or remove data.mask_documents",
+        )
 
 
 def find_files(

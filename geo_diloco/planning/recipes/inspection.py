@@ -6,7 +6,7 @@ import tempfile
 from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, replace
-from itertools import pairwise
+from itertools import islice, pairwise
 from pathlib import Path
 from typing import Any
 
@@ -72,8 +72,9 @@ class Inspection:
                 index = builder.build(heldout_sequences(manifest, source.files, size), scan=False)
             except TooSmallError:
                 return []
-            for chunk in map(index.chunk, range(min(index.num_chunks, _CHUNKS_TRIED))):
-                tokens = Encoder.encode(self.encoder, decode_chunk(reader.read(chunk)))
+            chunks = (reader.read(index.chunk(number)) for number in range(index.num_chunks))
+            for data in islice(filter(None, chunks), _CHUNKS_TRIED):  # a long row leaves the chunks after it empty
+                tokens = Encoder.encode(self.encoder, decode_chunk(data))
                 rows = Encoder.sequences(self.encoder, tokens, spec.sequence_length)
                 if len(rows) or (spec.chat is not None and len(tokens)):
                     return list(rows) or [tokens]

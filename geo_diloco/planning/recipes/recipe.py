@@ -342,6 +342,7 @@ def _corpus_recipe(
     if is_scored:
         manifest = with_more_measured(manifest, found, total, on_gpu=on_gpu)
     advice.doubts += filter(None, (_cut_answers(each, manifest) for each in found.sources))
+    advice.doubts += [_spelled_separator(each) for each in found.sources if each.survey.separator]
     if may_shorten and (length := manifest.data.sequence_length) < USEFUL_LENGTH_MIN:
         problem = f"{shown.name}: {tokens:,} tokens allow only sequences of {length}, which teach little; add text"
         advice.doubts.append(Doubt(problem, []))
@@ -368,6 +369,11 @@ def _with_less_held_out(found: Inspection) -> Inspection:
         for each in found.sources
     ]
     return replace(found, manifest=replace(found.manifest, data=replace(data, heldout_share=share)), sources=sources)
+
+
+def _spelled_separator(source: SampledSource) -> Doubt:
+    problem = f"{source.name}: {source.survey.separator} seems to separate documents, but would be trained as text"
+    return Doubt(problem, [Alternative("read it as the end token", {"special_tokens": True})])
 
 
 def _cut_answers(source: SampledSource, manifest: RunManifest) -> Doubt | None:

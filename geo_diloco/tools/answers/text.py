@@ -5,6 +5,7 @@ from __future__ import annotations
 from functools import partial
 
 from geo_diloco.data.sources import Location, discover
+from geo_diloco.errors import DataError
 from geo_diloco.learner.evaluation.text import TextFiles
 from geo_diloco.manifest import ChatSpec, DataSpec, RowSpec
 from geo_diloco.planning.data_keys import source_path, with_line_breaks
@@ -23,5 +24,10 @@ def find_text(source: str, flags: RunRequest) -> TextFiles | None:
         encoding=flags.encoding,
         token_dtype=flags.token_dtype,
     )
-    text = TextFiles(location, partial(discover, location, spec))
+    text = TextFiles(location, partial(discover, location, spec), special_tokens=flags.special_tokens)
+    if any(each.has_loss_mask for each in text.files):
+        raise DataError(
+            f"{location.source}: has a loss mask, which `evaluate` does not apply",
+            remedy="give the conversations as text, or the ids without their mask",
+        )
     return None if text.is_chat else text

@@ -8,7 +8,7 @@ import re
 from collections import deque
 from collections.abc import Callable, Iterator
 from functools import partial
-from itertools import islice
+from itertools import islice, takewhile
 from typing import IO, Any
 
 from geo_diloco.data.sources import fields
@@ -17,13 +17,14 @@ from geo_diloco.data.sources.context import Context
 from geo_diloco.data.sources.conventions import instructions
 from geo_diloco.data.sources.files import RECORD_BYTES_MAX, CorpusRecord, DataFile, RowReading
 from geo_diloco.data.sources.formats import Scan, seek_point, tables
+from geo_diloco.data.sources.formats.long_rows import LONG_BYTES, line_start, pieces, typical_line_bytes
 from geo_diloco.data.sources.released import columns
 from geo_diloco.data.sources.rows import messages
 from geo_diloco.data.sources.rows.examples import used_columns
 from geo_diloco.data.sources.rows.paths import first_key
 from geo_diloco.data.sources.rows.scopes import ALL_VALUES, WrittenNumber
 from geo_diloco.data.sources.splits import split_named
-from geo_diloco.data.sources.streams import FormatError, Opener, decode
+from geo_diloco.data.sources.streams import FormatError, Opener, decode, is_plain
 
 _DECODER = json.JSONDecoder(strict=False)
 _SPELLING_DECODER = json.JSONDecoder(strict=False, parse_float=WrittenNumber)
@@ -175,20 +176,40 @@ def _record(file: DataFile, at: int, data: bytes) -> CorpusRecord:
 
 
 def scan(opener: Opener, file: DataFile, start: int) -> Scan:
-    if file.reading is None:
-        for position, data in _rows(opener, file, start):
-            yield position, partial(_record, file, position, data)
-        return
-    rows = tables.RowScan(file, start)
+    may_begin_inside = file.has_long_rows and file.format == "jsonl"
+    start_of_rows = line_start(opener, file, start) if may_begin_inside else start
+    rows = None if file.reading is None else tables.RowScan(file, start)
     wrap = _wrapping(file)
 
     def load(at: int, data: bytes) -> Any:
         return wrap(_checked_row(file, at, data))
 
-    for position, data in _rows(opener, file, start):
+    for position, data in _rows(opener, file, start_of_rows):
         span = len(data) if file.format == "json" else 0  # JSON Lines are not read from before `start`
-        yield from rows.entries(position, partial(load, position, data), span)
-    yield from rows.remaining()
+        if rows is None:
+            entries: tables.Entries = [(position, partial(_record, file, position, data))]
+        else:
+            entries = rows.entries(position, partial(load, position, data), span)
+        if file.has_long_rows and len(data) > LONG_BYTES:
+            entries = (piece for _, parse in entries for piece in pieces(parse, position, len(data), start))
+        yield from entries
+    if rows is not None:
+        yield from rows.remaining()
+
+
+def _for_long_rows(context: Context, file: DataFile) -> DataFile:
+    """Seek no more often than once in a row, and cut the text of long ones."""
+    if not context.is_strict or file.extent <= LONG_BYTES:
+        return file
+    if file.format == "jsonl" and is_plain(file) and not context.opener.location.remote:
+        size = typical_line_bytes(context.opener, file)
+    else:
+        first_rows = takewhile(lambda row: row[0] - file.offset < LONG_BYTES, _rows(context.opener, file, 0))
+        size = max((len(data) for _, data in first_rows), default=0)
+    if size <= LONG_BYTES:
+        return file
+    has_one_text = not (file.is_chat or file.holds_tokens or (file.reading and file.reading.rows.each))
+    return file.replace(granule=size, has_long_rows=has_one_text or None)
 
 
 def probe(context: Context, file: DataFile) -> DataFile:
@@ -220,8 +241,8 @@ def probe(context: Context, file: DataFile) -> DataFile:
         return list(map(_wrapping(file), rows))
 
     if not kinds and not (context.spec.own_rows and file.extent):
-        return file
-    return tables.resolve(context, file, kinds, sample).replace(under=None)
+        return _for_long_rows(context, file)
+    return _for_long_rows(context, tables.resolve(context, file, kinds, sample).replace(under=None))
 
 
 def _with_layout(context: Context, file: DataFile) -> DataFile:

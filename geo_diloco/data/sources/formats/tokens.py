@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 
 from geo_diloco.data.sources.context import Context
 from geo_diloco.data.sources.files import CorpusRecord, DataFile
-from geo_diloco.data.sources.formats import Scan
+from geo_diloco.data.sources.formats import Scan, masked
 from geo_diloco.data.sources.formats.megatron import open_index
 from geo_diloco.data.sources.loaders import REWRITE
 from geo_diloco.data.sources.separators import missing_separator
@@ -134,6 +134,8 @@ def probe(context: Context, file: DataFile) -> DataFile:
             "data.token_dtype"
         )
     file = file.replace(dtype=dtype.str, offset=offset, extent=count, weight=4 * count)
+    if context.is_strict and (file := masked.probe(context, file)).has_loss_mask:
+        return file
     return file.replace(end_token=_missing_end(context, file)) if context.is_revised and not offset else file
 
 

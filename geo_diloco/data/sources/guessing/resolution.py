@@ -17,7 +17,7 @@ from geo_diloco.data.sources.files import Conversation, DataFile, RowReading
 from geo_diloco.data.sources.guessing import guess, logs
 from geo_diloco.data.sources.guessing.review import check_media, review
 from geo_diloco.data.sources.guessing.suggestions import field_paths
-from geo_diloco.data.sources.guessing.token_rows import id_column, token_rows
+from geo_diloco.data.sources.guessing.token_rows import id_column, masked_id_column, token_rows
 from geo_diloco.data.sources.rows import filters
 from geo_diloco.data.sources.rows.conversations import DISCORD_COLUMNS
 from geo_diloco.data.sources.rows.examples import DIALOGUE_TURNS_MAX, RowReader, required_paths
@@ -213,14 +213,16 @@ def _contents(described: RowSpec, rows: list[Any]) -> Iterator[Any]:
 
 
 def _guessed(context: Context, file: DataFile, kinds: Mapping[str, fields.Kind], rows: Rows) -> RowSpec:
+    is_named = any(getattr(context.spec, key) != getattr(DataSpec, key) for key in _NAMED_FIELDS)
     try:
         described = guess.guess(context, file, kinds, rows)
     except FormatError as error:
-        is_named = any(getattr(context.spec, key) != getattr(DataSpec, key) for key in _NAMED_FIELDS)
         may_be_tokens = context.is_revised and isinstance(error, fields.NoTextError) and not is_named
         if not may_be_tokens or (column := id_column(kinds)) is None:
             raise error.with_remedy_apart() from error
         described = RowSpec(text_field=column, guessed=True)
+    if context.is_strict and not (is_named or described.is_chat) and (column := masked_id_column(kinds, rows)):
+        described = RowSpec(text_field=column, guessed=True)  # the text beside the ids has no mask
     stated = context.spec.rows
     if described.is_chat:
         return replace(described, system=next((each.system for each in stated if each.system), None))

@@ -1,9 +1,9 @@
-"""Recognise a column of token ids, with its mask, its padding and its end tokens."""
+"""Recognise a column of token ids, with its masks, its padding and its end tokens."""
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Any
 
@@ -13,14 +13,12 @@ from geo_diloco.data.sources import fields
 from geo_diloco.data.sources.context import Context
 from geo_diloco.data.sources.files import DataFile, TokenRows
 from geo_diloco.data.sources.rows.messages import key_of
-from geo_diloco.data.sources.rows.tokens import ID_NAMES, MASK_NAME, document_of
+from geo_diloco.data.sources.rows.tokens import ID_NAMES, LOSS_NAMES, MASK_NAME, document_of, trained_tokens
 from geo_diloco.data.sources.separators import missing_separator
 from geo_diloco.data.sources.streams import FormatError
 
 PADDING_RUN_MIN = 8
 """Without a mask, a token is padding if a quarter of the rows begin or end with this many of it."""
-_UNTRAINED = {"labels": -100, "loss_mask": 0, "completion_mask": 0, "assistant_masks": 0}
-"""The columns by which other trainers leave tokens out of the loss, with the value that does so."""
 
 
 def id_column(kinds: Mapping[str, fields.Kind]) -> str | None:
@@ -32,10 +30,19 @@ def id_column(kinds: Mapping[str, fields.Kind]) -> str | None:
     return next((columns[name] for name in ID_NAMES if name in columns), None)
 
 
+def masked_id_column(kinds: Mapping[str, fields.Kind], sample: Callable[[], list[Any]]) -> str | None:
+    """Return the column of ids, if a loss mask hides some of them."""
+    if "tokens" not in kinds.values() or (column := id_column(kinds)) is None:
+        return None
+    rows = _rows_with_ids(column, sample())
+    how = TokenRows(mask=_attention_column(rows), loss=_loss_columns(rows))
+    return column if any(_hides_tokens(how, row[column], row) for row in rows) else None
+
+
 def token_rows(context: Context, file: DataFile, column: str, rows: list[Any]) -> TokenRows:
-    """Return how the ids in `column` become documents, judging by a file's first rows."""
-    rows = [row for row in rows if isinstance(row, dict) and fields.kind_of(row.get(column)) == "tokens"]
-    mask = next((name for row in rows for name in row if key_of(name) == MASK_NAME), None)
+    """Return how the ids in `column` become documents or examples, judging by a file's first rows."""
+    rows = _rows_with_ids(column, rows)
+    mask = _attention_column(rows)
     how = TokenRows(mask=mask)
     how = TokenRows(mask=mask, padding=_padding(context, _documents(how, column, rows)))
     if mask is not None:
@@ -44,11 +51,25 @@ def token_rows(context: Context, file: DataFile, column: str, rows: list[Any]) -
         context.notes.add(file.path, f"reading token ids from {column!r}")
     if how.padding is not None:
         context.notes.add(file.path, f"dropping the padding (id {how.padding}) at the ends of each row")
-    for name, value in _UNTRAINED.items():
-        if any(_hides_tokens(row, name, value, mask) for row in rows):
-            remedy = "to train on answers alone, give the conversations as text"
-            context.notes.add(file.path, f"{name!r} is not read, so all tokens are trained on; {remedy}")
+    if context.is_strict and (loss := _loss_columns(rows)):
+        how = how.model_copy(update={"loss": loss})
+        if any(_hides_tokens(how, row[column], row) for row in rows):
+            context.notes.add(file.path, f"training on the tokens that {' and '.join(map(repr, loss))} selects")
+            return how.model_copy(update={"are_examples": True})
     return how.model_copy(update={"end": missing_separator(context, file, _documents(how, column, rows))})
+
+
+def _rows_with_ids(column: str, rows: list[Any]) -> list[Any]:
+    return [row for row in rows if isinstance(row, dict) and fields.kind_of(row.get(column)) == "tokens"]
+
+
+def _attention_column(rows: list[Any]) -> str | None:
+    return next((name for row in rows for name in row if key_of(name) == MASK_NAME), None)
+
+
+def _loss_columns(rows: list[Any]) -> tuple[str, ...]:
+    lists = (name for row in rows for name in row if isinstance(row[name], list))
+    return tuple(name for name in dict.fromkeys(lists) if name.casefold() in LOSS_NAMES)
 
 
 def _documents(how: TokenRows, column: str, rows: list[Any]) -> list[NDArray[Any]]:
@@ -73,9 +94,8 @@ def _edge_runs(rows: list[NDArray[Any]], length: int) -> Counter[int]:
     return Counter(int(edge[0]) for edge in edges if (edge == edge[0]).all())
 
 
-def _hides_tokens(row: dict[str, Any], name: str, value: int, mask: str | None) -> bool:
-    """Return whether a column leaves more out of the loss than the masked positions and a shifted first one."""
-    marks = row.get(name)
-    masks = row.get(mask or "")
-    masked = masks.count(0) if isinstance(masks, list) else 0
-    return isinstance(marks, list) and marks.count(value) > masked + 1
+def _hides_tokens(how: TokenRows, ids: Any, row: dict[str, Any]) -> bool:
+    """No loss ever covers the first token."""
+    with suppress(FormatError):  # reported with its line when it is read
+        return not trained_tokens(how, ids, row)[1][1:].all()
+    return False

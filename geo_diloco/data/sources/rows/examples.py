@@ -17,7 +17,7 @@ from geo_diloco.data.sources.rows.conversations import DISCORD_NOTICE, Said, con
 from geo_diloco.data.sources.rows.messages import Message, is_blank, key_of, with_calls_joined
 from geo_diloco.data.sources.rows.paths import first_key
 from geo_diloco.data.sources.rows.scopes import LOWEST, Each, Scope, keys_of, text_of, with_best
-from geo_diloco.data.sources.rows.tokens import document_of
+from geo_diloco.data.sources.rows.tokens import check_all_trained, document_of, tokenised_example, trained_tokens
 from geo_diloco.data.sources.streams import FormatError
 from geo_diloco.manifest import RowSpec
 from geo_diloco.manifest.templates import parse_template
@@ -67,7 +67,7 @@ def used_columns(reading: RowReading, names: Iterable[str]) -> list[str]:
     used = {first_key(names, path.strip(" .")) for path in paths if path}
     used |= {*rows.context_fields, rows.system_field, rows.history_field, rows.tools_field, rows.reasoning_field}
     if reading.tokens is not None:
-        used.add(reading.tokens.mask)
+        used |= {reading.tokens.mask, *(reading.tokens.loss or ())}
     if reading.pause_s is not None:
         used |= {name for group in fields_among(tuple(names)) for name in group}
     has_columns = rows.messages_field is not None or rows.prompt_field is not None
@@ -204,7 +204,13 @@ class RowReader:
         how = self._reading.tokens
         if how is None:
             return record
-        ids = document_of(how, record.content, None if how.mask is None else scope.levels[-1].get(how.mask))
+        row = scope.levels[-1]
+        if how.are_examples:
+            tokens, is_trained = trained_tokens(how, record.content, row)
+            return CorpusRecord(tokenised_example(tokens, is_trained), True) if len(tokens) else EMPTY
+        if how.loss:
+            check_all_trained(how, record.content, row)
+        ids = document_of(how, record.content, None if how.mask is None else row.get(how.mask))
         return CorpusRecord(ids, False) if len(ids) else EMPTY
 
     def _chat(self, system: str, conversation: dict[str, Any]) -> CorpusRecord:

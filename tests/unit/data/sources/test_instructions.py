@@ -255,7 +255,7 @@ def tarred(files, mode):
 
 @pytest.mark.parametrize(("name", "mode"), [("c.tar", "w"), ("c.tgz", "w:gz"), ("c.tar.xz", "w:xz")])
 def test_tar_archives_are_read(tmp_path, name, mode):
-    members = {"a.jsonl.gz": gzip.compress(jsonl()), "b.parquet": parquet(), "c.txt": b"End.", "val.txt": b"Held out."}
+    members = {"a.jsonl.gz": gzip.compress(jsonl()), "b.parquet": parquet(), "c.txt": b"End.", "c.val.txt": b"Held."}
     data = tarred(members, mode)
     corpus = find(write(tmp_path, {name: data}) / name)
     assert contents(corpus) == [*DOCUMENTS, *DOCUMENTS, "End."] and len(corpus.heldout) == 1

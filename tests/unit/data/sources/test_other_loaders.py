@@ -1,16 +1,18 @@
 """What other trainers write is read as they read it, or refused by name."""
 
+import gzip
 import io
 import json
 import pickle
 import struct
 from contextlib import closing
+from itertools import accumulate, pairwise
 
 import numpy as np
 import pytest
 
 from geo_diloco.data.sources import Location, Reader, discover
-from geo_diloco.data.sources.context import SpecialTokens
+from geo_diloco.data.sources.context import READING_REVISION, SpecialTokens
 from geo_diloco.data.sources.discovery import holds_token_files
 from geo_diloco.data.sources.formats import tokens
 from geo_diloco.errors import DataError
@@ -19,12 +21,12 @@ from tests.support.corpora import DOCUMENTS, ROWS, arrow, contents, jsonl, parqu
 from tests.support.lab_corpora import CLOSED, END, OPEN, joined, long_window_frame, mds, megatron
 
 PAD = 7
-SPECIAL = SpecialTokens(END, frozenset({END, 1, 2, PAD}), PAD)
+SPECIAL = SpecialTokens(END, frozenset({END, 1, 2, PAD}), PAD, is_of_run=True)
 TEXT_COLUMNS = {"id": "int", "text": "str"}
 HASH = "0f" * 16
 
 
-def find(source, special=SPECIAL, revision=1, **spec):
+def find(source, special=SPECIAL, revision=READING_REVISION, **spec):
     spec = DataSpec(source=str(source), **spec)
     return discover(Location(str(source)), spec, revision=revision, special_tokens=lambda: special)
 
@@ -104,9 +106,21 @@ def test_rows_of_tokens_give_each_document_with_one_end_token(tmp_path, rows, na
         assert any("adding the end token (id 0)" in each for each in corpus.notes) == (rows == "open")
 
 
-@pytest.mark.parametrize("documents", [[[*each, 2] for each in OPEN], [[END, *each] for each in OPEN]])
-def test_another_separator_is_kept_as_it_is(tmp_path, documents):
+def test_an_end_token_before_each_document_is_kept_as_it_is(tmp_path):
+    documents = [[END, *each] for each in OPEN]
     assert contents(find(write(tmp_path, {"a.jsonl": jsonl(id_rows(documents))}))) == joined(documents)
+
+
+@pytest.mark.parametrize("store", [lambda documents: {"a.jsonl": jsonl(id_rows(documents))}, megatron])
+def test_documents_end_with_the_runs_token_or_are_refused(tmp_path, store):
+    documents = [[*each, 2] for each in OPEN]
+    with pytest.raises(DataError, match="end with id 2, but the model's end token is 0") as refusal:
+        find(write(tmp_path, store(documents)))
+    assert refusal.value.alternatives[0].options == {"end_token": 2}
+    assert contents(find(tmp_path, SPECIAL._replace(end=2))) == joined(documents)
+    assert contents(find(tmp_path, revision=1)) == joined(documents)
+    with pytest.raises(DataError, match=r"no token ends its documents.*data\.end_token"):
+        find(write(tmp_path, store(OPEN)), SPECIAL._replace(end=None))
 
 
 def test_a_full_stop_is_no_separator(tmp_path):
@@ -114,11 +128,95 @@ def test_a_full_stop_is_no_separator(tmp_path):
     assert contents(find(write(tmp_path, megatron(documents)))) == joined([*each, END] for each in documents)
 
 
-def test_what_is_not_done_to_rows_is_said(tmp_path):
-    rows = [{"input_ids": each, "labels": [-100] * 4 + each[4:]} for each in OPEN]
-    corpus = find(write(tmp_path, {"a.parquet": parquet(rows)}), SpecialTokens(None))
-    assert contents(corpus) == joined(OPEN)
-    assert "set data.end_token" in str(corpus.notes) and "'labels' is not read" in str(corpus.notes)
+def labels(ids):
+    return [-100] * 2 + ids[2:]
+
+
+def answer_mask(ids):
+    return [0] * 2 + [1] * (len(ids) - 2)
+
+
+def examples(corpus):
+    """Return the ids of each example, with its mask. Ranges must give the same in any order."""
+    (file,) = corpus.train
+    middle = file.extent // 2
+    with closing(Reader(Location(corpus.root))) as reader:
+        later, earlier = (list(reader.read(file, *each)) for each in [(middle, file.extent), (0, middle)])
+    return [(each["ids"], each["trained"]) for each in (json.loads(record.content) for record in earlier + later)]
+
+
+MASKED = [(each, answer_mask(each)) for each in CLOSED]
+LOSS_MASKS = {
+    "labels": lambda ids: {"labels": labels(ids)},
+    "shifted labels": lambda ids: {"labels": [*labels(ids)[1:], -100]},
+    "completion_mask": lambda ids: {"completion_mask": answer_mask(ids)},
+    "assistant_masks beside copied labels": lambda ids: {"labels": ids, "assistant_masks": answer_mask(ids)},
+    "beside the text": lambda ids: {"text": "The same as text.", "loss_mask": list(map(bool, answer_mask(ids)))},
+    "padded with the end token": lambda ids: {"input_ids": [*ids, *[END] * 9], "labels": [*labels(ids), *[-100] * 9]},
+    "padded": lambda ids: {
+        "input_ids": [PAD, *ids],
+        "attention_mask": [0] + [1] * len(ids),
+        "labels": [-100, *labels(ids)],
+    },
+}
+
+
+@pytest.mark.parametrize("kind", LOSS_MASKS)
+@pytest.mark.parametrize(("name", "writer"), [("a.parquet", parquet), ("a.jsonl", jsonl)])
+def test_a_rows_loss_mask_is_honoured(tmp_path, kind, name, writer):
+    write(tmp_path, {name: writer([{"input_ids": each} | LOSS_MASKS[kind](each) for each in CLOSED])})
+    assert examples(find(tmp_path)) == MASKED
+
+
+def test_rows_are_documents_if_their_mask_hides_nothing_or_is_ignored(tmp_path):
+    write(tmp_path / "copied", {"a.parquet": parquet([{"input_ids": each, "labels": each} for each in OPEN])})
+    write(tmp_path / "masked", {"a.parquet": parquet([{"input_ids": each, "labels": labels(each)} for each in OPEN])})
+    assert contents(find(tmp_path / "copied")) == joined(CLOSED)
+    assert contents(find(tmp_path / "masked", ignored_fields=("labels",))) == joined(CLOSED)
+    assert contents(find(tmp_path / "masked", revision=1)) == joined(CLOSED)
+    with pytest.raises(DataError, match="unlike other files of its source"):
+        find(tmp_path)
+
+
+@pytest.mark.parametrize(("last", "message"), [([-100, -100, 32], "hides tokens"), ([5, 6, 7], "has other tokens")])
+def test_a_later_row_whose_mask_would_be_lost_is_refused(tmp_path, last, message):
+    rows = [{"input_ids": each, "labels": each} for each in (CLOSED * 2)[:100]]
+    write(tmp_path, {"a.jsonl": jsonl([*rows, {"input_ids": [30, 31, 32], "labels": last}])})
+    with pytest.raises(DataError, match=rf"line 101: .*{message}.*data\.ignored_fields"):
+        contents(find(tmp_path))
+
+
+ENDS = list(accumulate(map(len, CLOSED)))
+MASK = bytes(joined(map(answer_mask, CLOSED)))
+MASK_FILES = {
+    "open-instruct": {
+        "token_ids_part_0000.npy": np.array(joined(CLOSED), "<u4").tobytes(),
+        "labels_mask_part_0000.npy": MASK,
+        "token_ids_part_0000.csv.gz": gzip.compress(b"".join(b"%d,%d\n" % each for each in pairwise([0, *ENDS]))),
+    },
+    "datatrove": {
+        "0.ds": np.array(joined(CLOSED), "<u2").tobytes(),
+        "0.ds.loss": MASK,
+        "0.ds.index": np.array(ENDS, "<u8").tobytes(),
+    },
+}
+
+
+@pytest.mark.parametrize("writer", MASK_FILES)
+def test_a_mask_file_is_honoured_or_refused(tmp_path, writer):
+    ids, mask, index = MASK_FILES[writer]
+    assert examples(find(write(tmp_path, MASK_FILES[writer]))) == examples(find(tmp_path / ids)) == MASKED
+    (tmp_path / index).unlink()
+    with pytest.raises(DataError, match=f"no {index} says where its examples end"):
+        find(tmp_path)
+    with pytest.raises(DataError, match="one byte for each token"):
+        find(write(tmp_path, {mask: MASK * 2}))
+    assert contents(find(write(tmp_path, {mask: b"\1" * len(MASK)}))) == joined(CLOSED)
+
+
+def test_a_mask_of_unknown_tokens_is_refused(tmp_path):
+    with pytest.raises(DataError, match=r"label_mask_0\.npy: is named like a loss mask"):
+        find(write(tmp_path, {"part-0.npy": npy(joined(CLOSED)), "label_mask_0.npy": MASK}))
 
 
 def test_a_mask_of_another_length_names_its_row(tmp_path):
@@ -178,7 +276,7 @@ def test_megatrons_prefix_and_folder_give_no_cache(tmp_path, source):
         "web.jsonl.idx.npy",
         "global_indices.npy",
         "offsets.npy",
-        "label_mask_part_0.npy",
+        "attention_mask_part_0.npy",
         "part-0.ds.index",
     ],
 )

@@ -246,3 +246,20 @@ def test_a_stored_index_gives_the_sequences_that_it_gave_when_written(monkeypatc
     with closing(data.open()) as source:
         rows = rows_in(row for share in range(manifest.data.leased_shares) for row, _ in source.sequences(share, 0, 0))
     assert rows[::16] == json.loads((folder.root / "rows.json").read_text())
+
+
+def test_files_keep_the_encoding_that_a_run_recorded(tmp_path):
+    run = Run(tmp_path, "stdlib", own="files", encoding="cp1252")
+    run.manifest = replace(run.manifest, data=replace(run.manifest.data, leased_shares=2))
+    (tmp_path / "own").mkdir()
+    (tmp_path / "own/a.txt").write_text("\n".join([*ROWS, "café"]), "cp1252")
+    expected = run.epoch(data_dir=tmp_path / "own")
+    run.manifest = replace(run.manifest, data=replace(run.manifest.data, encoding=None))  # as if it was detected
+    assert run.epoch(data_dir=tmp_path / "own") == expected
+
+
+def test_masks_are_refused_for_tokens_that_lack_the_end_token(tmp_path):
+    np.save(tmp_path / "a.npy", np.arange(9000) % 200)
+    with pytest.raises(DataError, match=r"no end token \(id 201\) to mask at; set data\.end_token"):
+        Run(tmp_path, tmp_path / "a.npy", mask_documents=True, end_token=201)
+    assert Run(tmp_path / "again", tmp_path / "a.npy", mask_documents=True, end_token=199).manifest.data.leased_shares
