@@ -60,6 +60,8 @@ def _rows_text(source: SampledSource) -> str:
     files, found = source.files, source.survey
     if all(each.format == "tokens" for each in files.train):
         return f"{len(files.train):,} token file{'s' * (len(files.train) != 1)}"
+    if not found.is_exact and any(each.has_long_rows for each in files.train):
+        return "long documents"
     if not found.is_exact and all(each.format == "text" for each in files.train):
         count, about = sum(each.extent > 0 for each in files.train), ""
     else:

@@ -200,6 +200,17 @@ def _shard(data: bytes) -> None:
                 assert file.format != "tokens" or file.compression or count == file.extent
 
 
+def _masked_shard(data: bytes) -> None:
+    """The first 40 bytes are the mask, and the others the index of the examples."""
+    with tempfile.TemporaryDirectory() as folder:
+        Path(folder, "0.ds").write_bytes(np.arange(300, 340, dtype="<u2").tobytes())
+        Path(folder, "0.ds.loss").write_bytes(data[:40])
+        Path(folder, "0.ds.index").write_bytes(data[40:])
+        (file,) = discover(Location(folder), DataSpec(token_dtype="uint16")).train
+        with closing(Reader(Location(folder))) as reader:
+            assert list(reader.read(file, 0, file.extent))
+
+
 def _shard_seeds() -> list[bytes]:
     ids, npy = np.arange(300, 340, dtype="<u2"), io.BytesIO()
     np.save(npy, ids.astype("<i4"))
@@ -292,5 +303,6 @@ TARGETS = {
         [places.PlaceList(holders=[PEER], machines={PEER: [PEER]}).model_dump_json().encode()],
     ),
     "chunk": Target(lambda data: list(chunks.decode_chunk(data)), errors.DataError, [_CHUNK]),
+    "masked-shard": Target(_masked_shard, errors.DataError, [b"\0\0\1\1" * 10 + struct.pack("<2Q", 16, 40)]),
     "shard": Target(_shard, errors.DataError, _shard_seeds()),
 }
