@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import hashlib
 import json
 import math
@@ -50,6 +51,17 @@ def adds_bos(tokenizer: Any) -> bool:
     added = list(tokenizer("", verbose=False)["input_ids"])
     is_only_eos = added == [tokenizer.eos_token_id] and tokenizer("a")["input_ids"][0] != tokenizer.eos_token_id
     return tokenizer.bos_token_id is not None and added[:1] == [tokenizer.bos_token_id] and not is_only_eos
+
+
+def copy_that_removes(tokenizer: Any, character: str) -> Any:
+    """Return a fast tokenizer that removes the character from a text, once it has found the special tokens in it."""
+    from tokenizers import normalizers
+
+    tokenizer = copy.deepcopy(tokenizer)
+    backend = tokenizer.backend_tokenizer
+    own = [] if backend.normalizer is None else [backend.normalizer]
+    backend.normalizer = normalizers.Sequence([normalizers.Replace(character, ""), *own])
+    return tokenizer
 
 
 def save_tokenizer(tokenizer: Any, folder: Path) -> None:

@@ -68,7 +68,7 @@ HOMES: dict[str, tuple[str, ...]] = {
     "sklearn": ("models/digits.py",),
     "tensorboard": ("monitoring/tensorboard.py",),
     "tomli_w": ("bench/", "cli/", "config/", "demo/", "node/", "groups/"),
-    "tokenizers": ("data/tokenizer_worker.py",),
+    "tokenizers": ("data/tokenizer_files.py", "data/tokenizer_worker.py"),
     "torch": (
         "bench/",
         "node/",

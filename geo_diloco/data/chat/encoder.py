@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 import json
 import re
 from collections import Counter
@@ -20,6 +19,7 @@ from geo_diloco.data.chunks import record_hash
 from geo_diloco.data.sources import Conversation, CorpusRecord
 from geo_diloco.data.sources.rows.tokens import is_tokenised_example
 from geo_diloco.data.tokenizer import BATCH_CHARACTERS, Encoder
+from geo_diloco.data.tokenizer_files import copy_that_removes
 from geo_diloco.data.tokenizer_pool import tokenise
 from geo_diloco.errors import DataError
 from geo_diloco.manifest import DataSpec
@@ -172,14 +172,7 @@ class ChatEncoder(Encoder):
 
     @cached_property
     def _removing_breaks(self) -> Any:
-        """A tokenizer looks for special tokens first, and normalises the text between them afterwards."""
-        from tokenizers import normalizers
-
-        tokenizer = copy.deepcopy(self._tokenizer)
-        backend = tokenizer.backend_tokenizer
-        own = [] if backend.normalizer is None else [backend.normalizer]
-        backend.normalizer = normalizers.Sequence([normalizers.Replace(_BREAK, ""), *own])
-        return tokenizer
+        return copy_that_removes(self._tokenizer, _BREAK)
 
     def _labelled(self, encoding: Any, spans: list[list[int]]) -> Example:
         tokens = np.array(encoding.ids, np.uint32)
