@@ -17,6 +17,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from geo_diloco.runtime.wire.identity import Identity
+from geo_diloco.runtime.wire.invite import Invite
 
 LIFE_S = 300.0
 """If nobody ends it; far longer than any test takes on the busiest machine."""
@@ -84,7 +85,9 @@ def found(run_dir: Path, maddr: str, stopped: threading.Event) -> int:
         thread = threading.Thread(target=http_side.serve_forever, kwargs={"poll_interval": 0.01}, daemon=True)
         thread.start()
         address = f"127.0.0.1:{http_side.server_address[1]}"
-        print(json.dumps({"invite": str(run_dir), "run": "r", "run_dir": str(run_dir), "http": address}), flush=True)
+        invite = run_dir / "invite.txt"
+        invite.write_text(Invite(run="ab" * 20, bootstraps=(), contacts=(address,), token="token").to_string())
+        print(json.dumps({"invite": str(invite), "run": "r", "run_dir": str(run_dir), "http": address}), flush=True)
         wait_for(stopped)
         http_side.shutdown()
     return 0
@@ -98,9 +101,9 @@ def join(invite: str, run_dir: Path, stopped: threading.Event, misdeed: str) -> 
     if misdeed == "learners leave early":
         return 0
     deadline = time.monotonic() + LIFE_S
-    while not (Path(invite) / "finish").exists() and not stopped.is_set() and time.monotonic() < deadline:
+    while not Path(invite).with_name("finish").exists() and not stopped.is_set() and time.monotonic() < deadline:
         if misdeed != "run goes on" and (misdeed != "restart ends the run" or again):
-            (Path(invite) / "finish").touch()
+            Path(invite).with_name("finish").touch()
         time.sleep(0.02)
     return 0
 
