@@ -265,8 +265,11 @@ def _report_unknown_keys(values: Mapping[str, Any], config: Any, prefix: str, no
         if key in config.sub_configs and isinstance(value, Mapping):
             _report_unknown_keys(value, getattr(config, key), f"{prefix}.{key}", note)
         elif key in vars(config) and not hasattr(default, key) and key not in _UNDECLARED_KEYS:
-            hint = "".join(f"; did you mean {each}?" for each in difflib.get_close_matches(key, vars(default), n=1))
-            note(f"{prefix}.{key} is not an option of {type(config).__name__} and probably has no effect{hint}")
+            problem = f"{prefix}.{key} is not an option of {type(config).__name__}"
+            for meant in set(difflib.get_close_matches(key, vars(default), n=1, cutoff=0.7)).difference(values):
+                remedy = f"write {meant} instead, or remove the key"
+                raise ModelError(f"{problem}, so {meant} would keep its default", remedy=remedy)
+            note(f"{problem} and probably has no effect")
 
 
 def _is_tokenised(data: DataSpec) -> bool:
@@ -291,16 +294,17 @@ def _choose_tokenizer(data: DataSpec, spec: ModelSpec, note: Note) -> str:
         if not 256 <= size <= BYTE_VOCABULARY_MAX:
             raise ModelError(
                 f"model.pretrained = {name!r} has no tokenizer for its {size:,} tokens; save the tokenizer into that "
-                'folder, or set data.tokenizer to a hub name, a folder or "bytes". Only token files need none'
+                "folder, or set data.tokenizer to a hub name or a folder. Only token files need none"
             )
         note(f"{name} has no tokenizer and a vocabulary of {size}, so text is read as bytes")
         return "bytes"
     _check_holds_bytes(data, size)
     if name == "bytes" and size > BYTE_VOCABULARY_MAX and not _is_tokenised(data):
-        note(
-            f'data.tokenizer = "bytes" feeds raw bytes to a model with {size:,} tokens; to use its own tokenizer, set '
-            f"data.tokenizer = {spec.pretrained!r}"
-        )
+        problem = f'data.tokenizer = "bytes" feeds raw bytes to a model with {size:,} tokens'
+        remedy = f"to use its own tokenizer, set data.tokenizer = {spec.pretrained!r}"
+        if not (spec.from_scratch or data.own == "script"):
+            raise ModelError(f"{problem}, whose ids mean other words to it", remedy=remedy)
+        note(f"{problem}; {remedy}")
     return name
 
 

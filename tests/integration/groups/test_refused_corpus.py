@@ -24,7 +24,7 @@ def test_the_corpus_counts_towards_the_default_download_limit(tmp_path):
     corpus = tmp_path / "corpus.txt"
     corpus.write_text("".join(f"{generator.randbytes(200).hex()}\n\n" for _ in range(2000)))
     model = ModelSpec(pretrained=str(save_chat_model(tmp_path / "base")))
-    data = DataSpec(source=str(corpus), serve=True, sequence_length=16)
+    data = DataSpec(source=str(corpus), serve=True, tokenizer=model.pretrained, sequence_length=16)
     manifest = RunManifest(model=model, data=data, sync=SyncSpec(num_fragments=1))
     config = PeerConfig(run_dir=tmp_path / "standby", announce="127.0.0.1", port=0, dht_host="none")
     with geo_diloco.found(manifest, run_dir=tmp_path / "run", host="127.0.0.1", port_mapping=False) as founder:

@@ -20,7 +20,8 @@ def test_a_base_that_exceeds_the_limit_or_the_device_is_not_fetched(tmp_path, mo
     monkeypatch.setattr("geo_diloco.node.api.fitting.LARGE_DOWNLOAD_BYTES", 0)
     monkeypatch.setattr("geo_diloco.node.resources.fitting._device_budget", lambda *_: 0)
     model = ModelSpec(pretrained=str(save_chat_model(tmp_path / "base")), lora=LoraSpec(rank=2))
-    manifest = RunManifest(model=model, data=DataSpec(sequence_length=16), sync=SyncSpec(num_fragments=1))
+    data = DataSpec(tokenizer=model.pretrained, sequence_length=16)
+    manifest = RunManifest(model=model, data=data, sync=SyncSpec(num_fragments=1))
     config = PeerConfig(run_dir=tmp_path / "member", device="cpu")
     with geo_diloco.found(manifest, run_dir=tmp_path / "run", host="127.0.0.1", port_mapping=False) as founder:
         assert list((tmp_path / "run").glob("assets/base/*"))

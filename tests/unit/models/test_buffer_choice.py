@@ -8,7 +8,7 @@ from torch import nn
 import geo_diloco
 from geo_diloco.config import manifest_from_toml
 from geo_diloco.errors import ManifestError, ModelError
-from geo_diloco.manifest import LoraSpec, ModelSpec, RunManifest
+from geo_diloco.manifest import DataSpec, LoraSpec, ModelSpec, RunManifest
 from geo_diloco.models.buffers import with_buffers
 from geo_diloco.models.builder import build_model, run_layout
 from geo_diloco.models.export import write_model
@@ -63,8 +63,8 @@ def test_bad_names_are_refused(tmp_path):
 
 
 def test_an_adapter_is_exported_with_the_base_models_statistics(tmp_path):
-    save_folder(tmp_path / "base")
-    manifest = RunManifest(model=ModelSpec(pretrained=str(tmp_path / "base"), lora=LoraSpec(rank=2)))
+    base = str(save_folder(tmp_path / "base"))
+    manifest = RunManifest(model=ModelSpec(pretrained=base, lora=LoraSpec(rank=2)), data=DataSpec(tokenizer=base))
     manifest, model = prepare_model(manifest, tmp_path / "assets", lambda note: None)
     assert manifest.sync.buffers is None
     norm = model.get_base_model().extra = nn.BatchNorm1d(2).requires_grad_(False)

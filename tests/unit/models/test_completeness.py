@@ -53,7 +53,7 @@ def configure(path, **values):
 
 def found(folder, *, lora=None, script=None, runs_model=True):
     spec = ModelSpec(pretrained=str(folder), lora=lora)
-    manifest = RunManifest(name="run", model=spec, data=DataSpec(tokenizer="bytes"), script=script)
+    manifest = RunManifest(name="run", model=spec, data=DataSpec(tokenizer=str(folder)), script=script)
     assets = folder.parent / "assets"
     assets.mkdir()
     manifest, model = prepare_model(manifest, assets, print, runs_model=runs_model)

@@ -37,7 +37,7 @@ def prepared(root, **lora):
     if not (root / "base").exists():
         save_folder(root / "base")
     spec = ModelSpec(pretrained=str(root / "base"), lora=LoraSpec(rank=2, alpha=4.0, **lora))
-    return prepare_model(RunManifest(model=spec), root / "assets", lambda text: None)
+    return prepare_model(RunManifest(model=spec, data=DataSpec(own="script")), root / "assets", lambda text: None)
 
 
 def own_model(base, **options):

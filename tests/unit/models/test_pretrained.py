@@ -119,7 +119,8 @@ def test_bytes_are_never_fed_silently(tmp_path: Path) -> None:
     tiny_model().save_pretrained(tmp_path / "model")
     with pytest.raises(ModelError, match="no tokenizer for its 600 tokens"):
         prepare(tmp_path)
-    assert "raw bytes" in prepare(tmp_path, "[data]\ntokenizer = 'bytes'")[2][0]
+    with pytest.raises(ModelError, match=r"raw bytes.*set data.tokenizer"):
+        prepare(tmp_path, "[data]\ntokenizer = 'bytes'")
     tiny_model(vocab_size=256).save_pretrained(tmp_path / "model")
     assert prepare(tmp_path)[0].data.tokenizer == "bytes"
 
@@ -136,10 +137,17 @@ def test_the_demo_needs_no_assets(tmp_path: Path) -> None:
     assert not notes and not list(tmp_path.iterdir())
 
 
-def test_a_misspelt_key_is_reported_and_a_legacy_key_is_not(tmp_path: Path) -> None:
+@pytest.mark.parametrize("key", ["num_hiden_layers", "num_layers"])
+def test_a_misspelt_key_does_not_give_another_architecture(tmp_path, key):
+    config = {key if name == "num_hidden_layers" else name: value for name, value in LLAMA.items()}
+    with pytest.raises(ModelError, match=f"model.config.{key} is not an option.*write num_hidden_layers instead"):
+        prepare(tmp_path, RunManifest(model=ModelSpec(config=config)))
+
+
+def test_a_needless_key_is_reported_and_a_legacy_key_is_not(tmp_path: Path) -> None:
     config = LLAMA | {"num_layers": 3, "rope_theta": 500.0, "torch_dtype": "float32"}
     (note,) = prepare(tmp_path, RunManifest(model=ModelSpec(config=config)))[2]
-    assert "model.config.num_layers" in note and "did you mean num_hidden_layers" in note
+    assert "model.config.num_layers" in note and "no effect" in note
 
 
 def test_an_encoder_is_refused(tmp_path: Path) -> None:

@@ -14,7 +14,7 @@ from geo_diloco.devices.memory import is_placeholder
 from geo_diloco.errors import ModelError, ResourceError
 from geo_diloco.learner.loop import builtin as loop
 from geo_diloco.learner.loop.loss_scaling import LoopPrecision
-from geo_diloco.manifest import LoraSpec, ModelSpec, RunManifest
+from geo_diloco.manifest import DataSpec, LoraSpec, ModelSpec, RunManifest
 from geo_diloco.models import base_weights, frozen, merging, streaming
 from geo_diloco.models.builder import build_model, build_skeleton, empty_base, initial_trainable
 from geo_diloco.models.export import write_model
@@ -32,12 +32,13 @@ from tests.support.model_folders import save_folder, tiny_model
 
 TOKENS = torch.arange(48).view(4, 12)
 LORA = LoraSpec(rank=2, token_ids=(5, 6))
+OWN_DATA = DataSpec(own="script")
 
 
 def found(folder, model, lora=LORA):
     save_published(model, folder / "published")
     spec = ModelSpec(pretrained=str(folder / "published"), lora=lora)
-    return prepare_model(RunManifest(model=spec), folder, lambda text: None)[0].model
+    return prepare_model(RunManifest(model=spec, data=OWN_DATA), folder, lambda text: None)[0].model
 
 
 def deep_llama(*, tied=False):
@@ -118,7 +119,7 @@ def test_each_family_streams_from_its_published_files(tmp_path, monkeypatch, fam
 
     monkeypatch.setattr(base_weights, "LARGE_BASE_BYTES", 0)
     monkeypatch.setattr("geo_diloco.models.pretrained.load_pretrained", None)
-    asked = RunManifest(model=ModelSpec(pretrained=spec.pretrained, lora=LORA))
+    asked = RunManifest(model=ModelSpec(pretrained=spec.pretrained, lora=LORA), data=OWN_DATA)
     manifest, founders = prepare_model(asked, tmp_path / "large", lambda text: None)
     assert manifest.model == spec
     assert torch.equal(gradients(load(spec, tmp_path / "large", Placement()), Placement()), expected)

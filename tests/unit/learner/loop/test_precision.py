@@ -11,7 +11,7 @@ from geo_diloco.errors import ConfigError
 from geo_diloco.learner.distributed.parallel import check_fsdp_support
 from geo_diloco.learner.loop.builtin import train, training_loss
 from geo_diloco.learner.loop.loss_scaling import LoopPrecision
-from geo_diloco.manifest import LoraSpec, ModelSpec, RunManifest
+from geo_diloco.manifest import DataSpec, LoraSpec, ModelSpec, RunManifest
 from geo_diloco.models import kernels
 from geo_diloco.models.builder import build_model
 from geo_diloco.models.frozen import Placement
@@ -39,7 +39,9 @@ def lora_gradients(manifest, assets, placement):
 def test_a_compact_base_gives_the_float32_gradient_and_is_never_saved_expanded(tmp_path):
     save_folder(tmp_path / "published", tiny_model(hidden_size=64, intermediate_size=1024).bfloat16())
     spec = ModelSpec(pretrained=str(tmp_path / "published"), lora=LoraSpec(rank=2))
-    manifest, founders = prepare_model(RunManifest(model=spec), tmp_path, print)
+    manifest, founders = prepare_model(
+        RunManifest(model=spec, data=DataSpec(tokenizer=spec.pretrained)), tmp_path, print
+    )
     assert {each.dtype for each in founders.parameters() if each.dim() > 1 and not each.requires_grad} == {
         torch.bfloat16
     }
@@ -123,7 +125,7 @@ def test_a_skipped_step_is_repeated_until_it_changes_the_weights(name, factor, w
 def test_a_loaded_base_can_go_to_four_bits_and_leave_float16(tmp_path, quantize):
     save_folder(tmp_path / "published", tiny_model(hidden_size=64, attention_bias=True).half())
     spec = ModelSpec(pretrained=str(tmp_path / "published"), lora=LoraSpec(rank=2))
-    manifest, _ = prepare_model(RunManifest(model=spec), tmp_path, print)
+    manifest, _ = prepare_model(RunManifest(model=spec, data=DataSpec(tokenizer=spec.pretrained)), tmp_path, print)
     model = build_model(manifest.model, assets=tmp_path, placement=Placement(dtype=torch.float16))
     if quantize:
         quantize_base_(model, torch.float16)
