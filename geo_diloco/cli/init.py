@@ -119,9 +119,9 @@ def _folder_of(run: str, snapshot: str | None) -> Path:
 def _next_stage(asked: RunRequest, folder: Path, path: Path) -> tuple[RunRequest, RunManifest]:
     """Return the request that names the earlier run's model, and that run's settings."""
     from geo_diloco.node.folder.rundir import RunDir
-    from geo_diloco.tools.admin.stages import amended_manifest, with_earlier_data
+    from geo_diloco.tools.admin.stages import amended_manifest, names_data, with_earlier_data
 
-    earlier = amended_manifest(RunDir(folder), _note)
+    earlier = amended_manifest(RunDir(folder), _note, keeps_data=not names_data(asked))
     request = with_earlier_data(asked, earlier)
     if request != asked:
         _note("without --data, this run reads the earlier one's corpus from its beginning; `extend` would go on in it")

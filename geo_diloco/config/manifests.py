@@ -75,6 +75,7 @@ _SOURCE_LIMITS: dict[str, dict[str, Any]] = {
     **dict.fromkeys(("source", "text_field", "messages_field", "prompt_field", "answer_field"), _NOT_EMPTY),
     "encoding": {"min_length": 1, "max_length": 40},
     "keep_rows": {"strict": False, "max_length": 64, "description": 'a list of conditions such as "label=true"'},
+    "exclude": {"strict": False, "max_length": 4096, "description": "a list of up to 4,096 paths within the source"},
     "ignored_fields": {"strict": False, "max_length": 64, "description": "a list of up to 64 field names"},
     "rows": {
         "strict": False,
@@ -164,7 +165,7 @@ _STRICT = ConfigDict(extra="forbid", strict=True, allow_inf_nan=False, protected
 
 def _limits_of(spec: type) -> dict[str, Mapping[str, Any]]:
     amendable = {name: each.limits for name, each in AMENDABLE.items() if _SECTIONS.get(each.section) is spec}
-    return {**_LIMITS.get(spec, {}), **amendable}
+    return {**_LIMITS.get(spec, {}), **{name: limits for name, limits in amendable.items() if limits}}
 
 
 def _section(spec: type) -> type[BaseModel]:

@@ -260,6 +260,7 @@ class SourceSpec:
     token_dtype: Literal["uint16", "uint32"] | None = None
     keep_rows: tuple[str, ...] | None = field(default=None, metadata=OPTIONAL)
     ignored_fields: tuple[str, ...] | None = field(default=None, metadata=OPTIONAL)
+    exclude: tuple[str, ...] | None = field(default=None, metadata=OPTIONAL, repr=False)
     rows: tuple[RowSpec, ...] = field(default=(), metadata=OPTIONAL)
 
 
@@ -301,6 +302,8 @@ class DataSpec:
     """Conditions that a row must meet, such as `label=true` or `score>=4`."""
     ignored_fields: tuple[str, ...] | None = field(default=None, metadata=OPTIONAL)
     """Fields that are removed from each row before it is read."""
+    exclude: tuple[str, ...] | None = field(default=None, metadata=OPTIONAL, repr=False)
+    """Files that are left out, by their paths within the source."""
     rows: tuple[RowSpec, ...] = field(default=(), metadata=OPTIONAL)
     """How the rows of tables are read. A file follows the first description that fits it.
 

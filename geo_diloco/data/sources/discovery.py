@@ -63,6 +63,8 @@ def discover(
             train = files
         else:
             train, heldout = _select(context, files, pattern)
+        excluded = frozenset(spec.exclude or ())
+        train = [file for file in train if file.path not in excluded]
         try:
             train, heldout = _resolve(context, train), _resolve(context, heldout)
         except DataRefusal as refusal:

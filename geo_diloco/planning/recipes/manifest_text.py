@@ -209,6 +209,7 @@ def _source_lines(source: DataSpec | SourceSpec) -> list[str]:
         "token_dtype",
         "keep_rows",
         "ignored_fields",
+        "exclude",
     )
     return [
         _line("source", source.source),

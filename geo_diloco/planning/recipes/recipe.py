@@ -49,6 +49,7 @@ from geo_diloco.models.corpus import list_files
 from geo_diloco.models.experts import check_balance
 from geo_diloco.models.pretrained import context_length, resolve_manifest
 from geo_diloco.numerics.fragments import named_trainable
+from geo_diloco.planning.recipes.earlier_data import with_earlier_reading
 from geo_diloco.planning.recipes.inspection import Inspection, SampledSource, Segments, epoch_tokens, inspect
 from geo_diloco.planning.recipes.manifest_text import MUON_RATE_FACTOR, manifest_text
 from geo_diloco.planning.recipes.scored_rows import has_scored_answers, with_more_held_out, with_more_measured
@@ -310,6 +311,8 @@ def _corpus_recipe(
     elif data.chat == ChatSpec():  # without a tokenizer, a text column is better than a refusal
         data = replace(data, chat=None)
     data = replace(_with_absolute_paths(data), sequence_length=wishes.sequence_length or data.sequence_length)
+    if wishes.earlier is not None:
+        data = with_earlier_reading(data, wishes.earlier.data)
     manifest = resolve_manifest(RunManifest(model=model, data=data), note)
     parameters = sum(run_layout(manifest).num_elements)
     total = parameters + (sum(base_layout(manifest.model).num_elements) if model.lora else 0)

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import asdict, replace
 from typing import Any
 
-from geo_diloco.common.observability import printable
-from geo_diloco.manifest import RunManifest
+from geo_diloco.errors import RunDirError
+from geo_diloco.manifest import DataSpec, RunManifest
+from geo_diloco.node.corpus_index import all_origins
 from geo_diloco.node.folder.finished import whole_ledger
 from geo_diloco.node.folder.rundir import RunDir, read_manifest
 from geo_diloco.planning.request import RunRequest
@@ -21,31 +22,54 @@ _CHOSEN_AT_START = ("sync.split_above", "sync.buffers")
 """The settings that `start` derives from the model, if the manifest has none."""
 
 
-def amended_manifest(folder: RunDir, note: Callable[[str], None]) -> RunManifest:
-    """Return a run's manifest with the owner's amendments, and without the plan for its fleet."""
+def amended_manifest(folder: RunDir, note: Callable[[str], None], *, keeps_data: bool) -> RunManifest:
+    """Return a run's manifest with the owner's amendments, and without the plan for its fleet.
+
+    If the next stage `keeps_data`, raises RunDirError for a folder that does not know which files were excluded.
+    """
     manifest = read_manifest(folder)
     chain = winning_chain(read_log(folder.chain)) if folder.chain.exists() else []
     ledger = whole_ledger(manifest.run_id(), folder, chain) if chain else None
     if ledger is None:
-        note("this folder does not have the earlier run's amendments; a founder's or a standby's does")
+        problem = f"{folder.root} does not have the earlier run's amendments"
+        if keeps_data and _has_sources(manifest.data):
+            remedy = "give --from the folder of its founder or a standby, or name the corpus with --data"
+            raise RunDirError(f"{problem}, which may exclude files of its corpus", remedy=remedy)
+        note(f"{problem}; a founder's or a standby's folder does")
         return manifest
     rules = rules_at(manifest.rules(), ledger.amended)
     sections = {name: getattr(rules, name) for name in (*_COMPARED_SECTIONS, "adaptive", "codec_up", "codec_down")}
-    if rules.data.exclude:
-        files = printable(", ".join(rules.data.exclude))
-        note(f"the earlier run left out {files}; `amend --set exclude=FILE` does so in this one")
-    sources = zip(manifest.data.mix, rules.data.weights, strict=True)
-    mix = tuple(replace(each, weight=weight) for each, weight in sources)
-    data = replace(manifest.data, batch_size=rules.data.batch_size, mix=mix)
-    return replace(manifest, data=data, **sections)
+    data = _with_exclusions(manifest, folder, rules.data.exclude)
+    mix = tuple(replace(each, weight=weight) for each, weight in zip(data.mix, rules.data.weights, strict=True))
+    return replace(manifest, data=replace(data, batch_size=rules.data.batch_size, mix=mix), **sections)
+
+
+def _with_exclusions(manifest: RunManifest, folder: RunDir, names: Sequence[str]) -> DataSpec:
+    """Add the files that amendments have excluded to the `exclude` of their sources."""
+    data = manifest.data
+    if not names:
+        return data
+    paths = []
+    for part, source in zip(data.parts(), all_origins(manifest, folder.assets), strict=True):
+        amended = [file.path for file in source.files.train if source.name_of(file) in names]
+        paths.append((*(part.exclude or ()), *amended) or None)
+    if not data.mix:
+        return replace(data, exclude=paths[0])
+    return replace(data, mix=tuple(replace(each, exclude=own) for each, own in zip(data.mix, paths, strict=True)))
+
+
+def _has_sources(data: DataSpec) -> bool:
+    return not data.own and (bool(data.mix) or data.source != "stdlib")
+
+
+def names_data(request: RunRequest) -> bool:
+    return bool(request.data or request.own_data or request.script)
 
 
 def with_earlier_data(request: RunRequest, earlier: RunManifest) -> RunRequest:
     """Give a request that names no data the sources of the earlier run."""
     data = earlier.data
-    names_data = request.data or request.own_data or request.script
-    has_sources = not data.own and (data.mix or data.source != "stdlib")
-    if names_data or not has_sources:
+    if names_data(request) or not _has_sources(data):
         return request
     weights = request.weight or [each.weight for each in data.mix] or None
     sources = [each.source for each in data.parts()]

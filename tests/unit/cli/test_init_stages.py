@@ -7,6 +7,7 @@ import pytest
 
 import geo_diloco
 from geo_diloco.config import load_manifest
+from geo_diloco.data.sources import Location, discover
 from geo_diloco.errors import ConfigError
 from geo_diloco.node import amend
 from tests.support.model_folders import save_folder
@@ -65,3 +66,24 @@ def test_the_next_stage_has_the_amended_settings_and_says_what_differs(first, tm
     assert "planned anew" in said
     assert 'inner.optimizer: "muon" -> "adamw"' in said
     assert not load_manifest(tmp_path / "tune.toml").rules().is_from_scratch
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("direct_peers")
+@pytest.mark.parametrize("mixture", [(), ("--data", "prose.txt")], ids=["alone", "mixture"])
+def test_the_next_stage_reads_the_corpus_as_the_earlier_one_did(first, tmp_path, monkeypatch, mixture):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "tables").mkdir()
+    for name in ("good", "bad", "fine"):
+        rows = "".join(f"Mağaza {name} {n},other {n},{n % 2}\n" for n in range(4000))
+        (tmp_path / "tables" / f"{name}.csv").write_text(f"body,title,public\n{rows}", "cp1254")
+    reading = "--encoding", "cp1254", "--text-field", "body", "--keep-rows", "public=1"
+    model = "--model", "tiny", "--from-scratch", "--device", "cpu"
+    command("init", "run.toml", *model, "--data", "tables", *mixture, *reading, "--yes")
+    with geo_diloco.found("run.toml", run_dir="founder"):
+        amend("founder", ["exclude=bad.csv"])
+    command("init", "next.toml", "--from", "founder", "--device", "cpu", "--yes")
+    later = load_manifest("next.toml").data.parts()[0]
+    assert (later.encoding, later.text_field, later.keep_rows) == ("cp1254", "body", ("public=1",))
+    assert later.exclude == ("bad.csv",)
+    assert [file.path for file in discover(Location(later.source), later).train] == ["fine.csv", "good.csv"]
