@@ -28,28 +28,17 @@ def amend(
     key: OwnerKey = None,
     contacts: options.Contacts = None,
     wait: Annotated[bool, typer.Option(help="Wait until a majority of electors has stored the change.")] = True,
-    yes: options.Yes = False,
+    yes: options.NeedlessYes = False,
 ) -> None:
-    """Change a running run's stop rule, learning rate, batch, mixture or other settings (owner only).
-
-    If connected peers are too old for the change, it names them and asks first.
-    """
+    """Change a running run's stop rule, learning rate, batch, mixture or other settings (owner only)."""
     from geo_diloco.cli.monitor.status_text import amended_lines
     from geo_diloco.node import amend as order
 
-    shown = []
-    with keep_talking("amending the run") as stop_talking:
-        ask = options.confirmer("Amend the run anyway?", stop_talking, yes=yes)
-
-        def confirm(warning: str) -> bool:
-            shown.append(warning)
-            return ask(warning)
-
+    with keep_talking("amending the run"):
         where = locate(run, SERVERS if key else OWNER)
-        done = order(where, settings, key=key, contacts=contacts or (), wait=wait, confirm=confirm)
+        done = order(where, settings, key=key, contacts=contacts or (), wait=wait)
     for warning in done["warnings"]:
-        if warning not in shown:
-            say(f"warning: {warning}", err=True)
+        say(f"warning: {warning}", err=True)
     if done["rules"] is None:
         answer(f"amendment {done['number']} is being appended: see `geo-diloco status`")
     else:
@@ -66,7 +55,7 @@ def finish(
     key: OwnerKey = None,
     contacts: options.Contacts = None,
     wait: Annotated[bool, typer.Option("--wait", help="Return only once the run is finished.")] = False,
-    yes: options.Yes = False,
+    yes: options.NeedlessYes = False,
 ) -> None:
     """End a run, now or after a cooldown, and merge the learners' last work (owner only).
 
@@ -76,10 +65,9 @@ def finish(
     from geo_diloco.tools.admin.finish import finish as order
 
     tokens = 0 if cooldown is None else parse_flag("--cooldown", cooldown, num_tokens)
-    with keep_talking("finishing the run") as stop_talking:
-        confirm = options.confirmer("Cool the run down anyway?", stop_talking, yes=yes)
+    with keep_talking("finishing the run"):
         where = locate(run, SERVERS if key else OWNER)
-        outcome = order(where, key=key, contacts=contacts or (), wait=wait, cooldown=tokens, confirm=confirm)
+        outcome = order(where, key=key, contacts=contacts or (), wait=wait, cooldown=tokens)
     answer(outcome)
 
 

@@ -69,7 +69,7 @@ def snapshots(
     ] = False,
     delete: Annotated[int | None, typer.Option(metavar="N", help="Delete a kept snapshot from this server.")] = None,
     key: OwnerKey = None,
-    yes: options.Yes = False,
+    yes: options.NeedlessYes = False,
 ) -> None:
     """List the best, periodic and kept snapshots of a founder or standby.
 
@@ -81,9 +81,8 @@ def snapshots(
     if delete is not None:
         options.say(delete_snapshot(folder, delete), err=as_json)
     if keep:
-        with keep_talking("keeping a snapshot") as stop_talking:
-            confirm = options.confirmer("Keep the snapshot anyway?", stop_talking, yes=yes)
-            outcome = keep_snapshot(folder, key=key, confirm=confirm)
+        with keep_talking("keeping a snapshot"):
+            outcome = keep_snapshot(folder, key=key)
         options.say(outcome, err=as_json)
     found = list_snapshots(folder)
     options.answer(json.dumps(found) if as_json else "\n".join([*_snapshot_lines(found), *_kept_lines(folder, found)]))

@@ -308,7 +308,6 @@ def _as_files(info: FounderInfo) -> FounderInfo:
 
 def _print_text(info: FounderInfo, *, detach: bool) -> None:
     from geo_diloco.config import is_loopback
-    from geo_diloco.runtime.wire.releases import RELAY_SINCE
     from geo_diloco.runtime.wire.urls import is_relayed
 
     folder = quote(str(info.run_dir))
@@ -325,7 +324,7 @@ def _print_text(info: FounderInfo, *, detach: bool) -> None:
         others = "--relay ADDRESS, or --host 0.0.0.0 --announce HOST"
         say(f"\njoin from this machine (it listens on loopback only; for others: {others}):\n")
     elif is_relayed(info.http):
-        say(f"\njoin from any machine with geo-diloco {RELAY_SINCE} or newer; older releases can't use a relay:\n")
+        say("\njoin from any machine:\n")
     else:
         say("\njoin from any machine that reaches this one:\n")
     invite = info.learner_invite or info.invite

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from importlib import metadata
 
-from geo_diloco.system.shell import powershell_quote
+from geo_diloco.system.shell import powershell_quote, python_command
 from geo_diloco.version import PYTHON_VERSION, TORCH_VERSION
 
 _PUBLIC_URL = re.compile(r"https?://[\w.-]+(:\d+)?/[\w.~%+/-]+", re.ASCII)
@@ -45,11 +45,30 @@ def join_commands(invite: str) -> dict[str, str]:
 
     If this package came from a folder or a private address, the only line assumes that it is installed.
     """
+    return commands_from(public_source(_own_record()), invite)
+
+
+def _own_record() -> str:
     try:
-        record = metadata.distribution("geo-diloco").read_text("direct_url.json")
+        return metadata.distribution("geo-diloco").read_text("direct_url.json") or "{}"
     except metadata.PackageNotFoundError:
-        record = None
-    return commands_from(public_source(record or "{}"), invite)
+        return "{}"
+
+
+def install_advice(version: str, *, python: str = "") -> str:
+    """Say how to install a release from the place that this copy came from, with `python` or else this Python.
+
+    A peer supplies only the version, so it cannot make its users install another package.
+    """
+    pip = f"{python or python_command()} -m pip install"
+    source = public_source(_own_record())
+    requirement = source.requirement if source else ""
+    if release := _RELEASED_WHEEL.search(requirement):
+        wheel = f"https://github.com/{release[1]}/releases/download/v{version}/geo_diloco-{version}-py3-none-any.whl"
+        return f"install {version} with: {pip} {wheel}"
+    if requirement.startswith("git+"):
+        return f"install {version} with: {pip} {requirement.rpartition('@')[0]}@v{version}"
+    return f"check out the tag v{version} of geo-diloco, and install it with: {pip} -c constraints.txt ."
 
 
 def public_source(record: str) -> PackageSource | None:
@@ -62,7 +81,7 @@ def public_source(record: str) -> PackageSource | None:
         if "vcs_info" in fields:
             return _repository(url, fields["vcs_info"]["commit_id"])
         return _archive(url, fields["archive_info"].get("hashes", {}).get("sha256", ""))
-    except (ValueError, KeyError, TypeError, AttributeError):
+    except ValueError, KeyError, TypeError, AttributeError:
         return None
 
 

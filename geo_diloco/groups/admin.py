@@ -12,7 +12,6 @@ from geo_diloco.common.observability import printable
 from geo_diloco.config import PeerConfig, split_announce
 from geo_diloco.errors import ConfigError, DirectoryError, GeoDilocoError, RemoteProtocolError
 from geo_diloco.groups.folder import (
-    NEEDS_UPGRADE,
     GroupAddress,
     GroupFolder,
     GroupRecord,
@@ -142,19 +141,17 @@ def list_members(folder: GroupFolder, warn: Callable[[str], None]) -> list[dict[
                 "trusted": member.is_trusted,
                 "stands_by": seen.stands_by(seen.run),
                 "holds_model": any(map(member.holds_model, record.awaited)),
-                "standby_obstacle": _obstacle(record, member, seen) if member.is_trusted else "",
+                "standby_obstacle": _obstacle(record, seen) if member.is_trusted else "",
             }
         )
     return sorted(rows, key=lambda row: str(row["name"]))
 
 
-def _obstacle(record: GroupRecord, member: MemberRecord, seen: MemberSighting) -> str:
+def _obstacle(record: GroupRecord, seen: MemberSighting) -> str:
     """Say why a member can't take over, unless that is only because it is offline or resting."""
-    if member.is_outdated:
-        return NEEDS_UPGRADE
     if not seen.is_online or seen.state == MemberState.RESTING:
         return ""
-    return why_no_standby(member, seen, has_relay=bool(record.address.relay))
+    return why_no_standby(seen, has_relay=bool(record.address.relay))
 
 
 def find_members(folder: GroupFolder, wanted: Sequence[str], warn: Callable[[str], None]) -> dict[str, MemberRecord]:
@@ -177,7 +174,7 @@ def trust_members(folder: GroupFolder, keys: Sequence[str]) -> list[str]:
     lines = []
     for key in keys:
         member = record.members[key]
-        obstacle = _obstacle(record, member, sightings.get(key, MemberSighting()))
+        obstacle = _obstacle(record, sightings.get(key, MemberSighting()))
         outcome = f"is trusted, but {obstacle}" if obstacle else f"may now take over the runs of {folder.name}"
         lines.append(f"{member.describe(key)} {outcome}")
     is_unfinished = bool(record.ongoing) and record.ongoing not in record.waiting_models()

@@ -31,7 +31,6 @@ SHORT_ID = 8
 PRINTED_ID = re.compile(rf"[0-9a-f]{{{SHORT_ID}}}|[0-9a-f]{{64}}")
 MEMBERS_MAX = 128
 PEERS_KEPT = 64
-NEEDS_UPGRADE = "needs a newer geo-diloco, 0.13.0 or later"
 _LOCK_POLL_S = 0.2
 
 
@@ -70,8 +69,6 @@ class MemberRecord(BaseModel):
     peers: list[str] = []
     """The ids of its newest learners, which may have left by the time that the owner returns."""
     is_trusted: bool = False
-    is_outdated: bool = False
-    """Whether its release can neither vote, stand by nor follow another syncer."""
     copies: dict[str, RunCopy] = {}
     """By awaited run."""
     contacts: tuple[str, ...] = ()
@@ -216,17 +213,15 @@ class MemberSighting(BaseModel):
         return self.state != MemberState.OFFLINE and time.time() - self.at < ONLINE_S
 
 
-def why_no_standby(member: MemberRecord, seen: MemberSighting, *, has_relay: bool) -> str:
+def why_no_standby(seen: MemberSighting, *, has_relay: bool) -> str:
     """Say why a trusted member can't take over, as far as it has reported that. The words follow its name."""
     if not seen.is_online:
         return "is offline"
     if seen.state == MemberState.RESTING:
         return f"is resting ({seen.detail})"
-    if member.is_outdated:
-        return NEEDS_UPGRADE
     if not (seen.has_address or has_relay):
         return "must join with --announce or --relay, since this group has no relay"
-    if seen.standby == StandbyState.FAILED and not seen.standby_obstacle:  # as in 0.13.0
+    if seen.standby == StandbyState.FAILED and not seen.standby_obstacle:
         return "could not stand by; its terminal says why, and it tries again when its user repeats `join`"
     return seen.standby_obstacle
 

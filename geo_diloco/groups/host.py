@@ -35,6 +35,7 @@ from geo_diloco.runtime.server.registrations import Registrations
 from geo_diloco.runtime.server.relayed import setting_error
 from geo_diloco.runtime.server.responses import Refusal
 from geo_diloco.runtime.wire.group import STANDBYS_MAX, Announcement, CheckIn, GroupStage, MemberState, admission_proof
+from geo_diloco.runtime.wire.releases import THIS_RELEASE
 
 ROLL_CALL_S = SEARCH_S + 2.0
 """After this long, every member that is running has found the owner."""
@@ -186,6 +187,7 @@ class GroupHost:
     def _answer(self, check_in: CheckIn) -> Announcement:
         key = check_in.member
         reply: dict[str, Any] = {"group": check_in.group, "member": key, "nonce": check_in.nonce}
+        reply["release"] = THIS_RELEASE.user_agent
         seen = MemberSighting(**check_in.model_dump(include=set(MemberSighting.model_fields)), at=time.time())
         try:
             with self.folder.editing() as record:
@@ -248,7 +250,6 @@ def _admit(record: GroupRecord, check_in: CheckIn) -> bool:
     member.contacts = tuple(check_in.contacts) or member.contacts
     member.device = check_in.device
     member.has_gpu = check_in.has_gpu
-    member.is_outdated = "standby" not in check_in.model_fields_set
     return True
 
 

@@ -46,8 +46,9 @@ from geo_diloco.node.processes.attempts import Attempts, checkpoints_in
 from geo_diloco.node.processes.process import JoinOrder, LearnerOutcome, PeerProcess
 from geo_diloco.node.processes.supervisor import ProcessSupervisor
 from geo_diloco.runtime.net.client import make_session
-from geo_diloco.runtime.wire.group import DETAIL_CHARACTERS_MAX, FORMAT, Announcement, GroupStage, MemberState
+from geo_diloco.runtime.wire.group import DETAIL_CHARACTERS_MAX, Announcement, GroupStage, MemberState
 from geo_diloco.runtime.wire.identity import Identity
+from geo_diloco.runtime.wire.releases import THIS_RELEASE, PeerRelease, WireMismatch
 from geo_diloco.runtime.wire.status import RunStatus
 from geo_diloco.runtime.wire.urls import is_relayed
 from geo_diloco.system import command_line
@@ -82,7 +83,7 @@ _TOLD_TO_OWNER: dict[type, str] = {
     LayoutError: "its model has other tensors on this machine; compare the versions of transformers",
     RunDirError: "this machine's folder for it is full, damaged or not writable",
     ExcludedError: "it has excluded this machine for bad work; `geo-diloco pardon RUN NAME` lets it back",
-    RefusedError: "the run refused this machine, whose key is revoked or which needs a newer release of geo-diloco",
+    RefusedError: "the run refused this machine, whose key is revoked or which needs another release of geo-diloco",
     GeoDilocoError: "its learner failed on this machine, or was killed for lack of memory",
 }
 """All that the owner learns of a failure, by its type. An error's own message may quote what the learner has read."""
@@ -331,8 +332,9 @@ class GroupMember:
             self._try_again()
             self._membership.remove_runs(keep=announced.run)
             self._disk_checked_at = -DISK_EVERY_S
-            if announced.needs_format > FORMAT:
-                self._skip("it needs a newer release of geo-diloco on this machine")
+            if announced.needs_format > THIS_RELEASE.wire:
+                mismatch = WireMismatch(PeerRelease.from_user_agent(announced.release))
+                self._skip("it needs a newer release of geo-diloco on this machine", mismatch)
 
     def _try_again(self) -> None:
         self._supervisor.attempts = Attempts(is_job=self._is_job)

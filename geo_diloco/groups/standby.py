@@ -52,7 +52,7 @@ _OBSTACLES: dict[type, tuple[str, str]] = {
     BackupError: ("it can't use its --backup location", "repair that, or join again without --backup"),
     ModelError: ("it can't build the model", "install the owner's version of transformers"),
     LayoutError: ("the model has other tensors there", "install the owner's version of transformers"),
-    RefusedError: ("the run refused it, or needs a newer release", "upgrade geo-diloco, or see its terminal"),
+    RefusedError: ("the run refused it, or needs another release", "install the owner's, or see its terminal"),
     GeoDilocoError: ("its standby stopped, or was killed for lack of memory", "free some, or see its terminal"),
 }
 """All that the owner learns of a failure, by its type: the cause, and what the member's user can do."""

@@ -39,7 +39,7 @@ Seq = NewType("Seq", int)
 MonoMs = NewType("MonoMs", int)
 """Milliseconds of this process's monotonic clock. Never compared between peers."""
 
-WIRE_VERSION = 6
+WIRE_VERSION = 7
 """Version of the messages between live peers. Peers with another one are refused."""
 FORMAT_VERSION = 5
 """Version of stored, signed data: manifests, entries, snapshots, frames and blob digests. A manifest stores it under

@@ -16,6 +16,7 @@ from torch import nn
 
 from geo_diloco.common.observability import one_line
 from geo_diloco.errors import ModelError
+from geo_diloco.migrations.factories import current_factory
 
 _MARK = "__geo_diloco_model_factory__"
 
@@ -46,7 +47,7 @@ def model_factory[Factory: Callable[..., nn.Module]](function: Factory) -> Facto
 
 def from_factory(name: str, arguments: Mapping[str, Any]) -> nn.Module:
     """Import and call the factory `module:function`. Raises ModelError if it is missing, unmarked or fails."""
-    module_name, colon, function_name = name.partition(":")
+    module_name, colon, function_name = current_factory(name).partition(":")
     if not colon or not module_name or not function_name:
         raise ModelError(f"model.factory = {name!r}: must read 'module:function'")
     try:

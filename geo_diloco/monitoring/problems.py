@@ -12,11 +12,10 @@ from typing import Literal
 from geo_diloco.common.observability import printable
 from geo_diloco.common.wording import brief_sentence
 from geo_diloco.monitoring.outlook import duration_text
-from geo_diloco.monitoring.relay import bottleneck_texts, peers_too_old
+from geo_diloco.monitoring.relay import bottleneck_texts
 from geo_diloco.protocol.chain.series import TIMELINE_ROUNDS
 from geo_diloco.protocol.metrics import IDLE_EXPERTS, IDLE_SHARE
 from geo_diloco.protocol.reasons import Why
-from geo_diloco.runtime.wire.releases import RELAY_SINCE
 from geo_diloco.runtime.wire.status import LearnerInfo, RunStatus
 
 Severity = Literal["stalled", "unknown", "degraded", "starting"]
@@ -70,7 +69,7 @@ REMEDIES = {
     "history_lost": "To keep the newer model, first run `geo-diloco export --merge` on a learner's folder. Then "
     f"continue from this peer's older state, which the learners follow: {_REFORM}.",
     "disk_full": "Free space on that peer's disk, and it continues by itself; or raise its --max-disk.",
-    "upgrade_needed": "Install the newer geo-diloco on the older side, and start that peer again in its folder.",
+    "upgrade_needed": "Install the run's version of geo-diloco on that peer, and start it again in its folder.",
     "no_learners": "Start a learner with `geo-diloco join INVITE`; it can take a minute or two to appear.",
     "learners_paused": "Run `geo-diloco resume` on their machines, wait for their hours, or add learners.",
     "learners_silent": "Check those machines, and their logs for a hung training loop or data source. A machine that "
@@ -92,7 +91,6 @@ REMEDIES = {
     "standby_unreachable": "Check the standby's firewall and its --announce address, or its relay.",
     "relay_down": "Check the bootstrap that relays; this peer registers again by itself.",
     "relay_slow": "Raise the bootstrap's --max-up, or lengthen the interval.",
-    "relay_unsupported": f"Upgrade those peers to geo-diloco {RELAY_SINCE} or newer, and start them again.",
     "standby_slow": "Give it a faster link or more cores, or restart it with --no-mirror so that it only stands by.",
     "bootstraps_silent": "Check that peer's connection. Then restart a bootstrap, or give new peers --contact "
     "HOST:PORT of the syncer.",
@@ -193,9 +191,6 @@ def _run_problems(status: RunStatus) -> Iterator[Problem]:
     if status.publishing and status.publishing.problem:
         cause = f"The servers carry all downloads, because the public location fails: {status.publishing.problem}."
         yield problem("publishing_failed", "degraded", cause)
-    if names := ", ".join(peer[:8] for peer in peers_too_old(status)[:4]):
-        cause = f"Peers {names} are too old to use a relay, so they could not follow a failover to a relayed standby."
-        yield problem("relay_unsupported", "degraded", cause)
 
 
 def silent_learners(status: RunStatus) -> list[LearnerInfo]:

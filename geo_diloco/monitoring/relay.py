@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-from geo_diloco.runtime.wire.releases import RELAY_SINCE, is_before
 from geo_diloco.runtime.wire.status import RelayInfo, RunStatus
-from geo_diloco.runtime.wire.urls import is_relayed
 
 SATURATED_SHARE = 0.8
 """A relay is saturated if its limit or its processor is in use for this share of the time."""
@@ -44,14 +42,6 @@ def load_text(status: RunStatus, relay: RelayInfo) -> str:
     if status.bottleneck is not None and status.bottleneck.code in ("egress", "ingress", "downlinks", "uplinks"):
         return f"{carries}; its limit and processor are not the bottleneck, but its link may be"
     return f"{carries}, and is not the bottleneck" if relay.measured_s >= MEASURED_S_MIN else carries
-
-
-def peers_too_old(status: RunStatus) -> list[str]:
-    """Return the connected peers that could not follow a failover to one of the relayed standbys."""
-    standbys = (status.election.standbys or []) if status.election else []
-    if not any(is_relayed(each.address) for each in standbys):
-        return []
-    return [each.peer for each in status.older_peers or () if each.connected and is_before(each.version, RELAY_SINCE)]
 
 
 def _mbit(bytes_per_s: int) -> str:

@@ -57,7 +57,6 @@ from geo_diloco.runtime.transfer.context import TransferContext
 from geo_diloco.runtime.transfer.sources import SourcePool
 from geo_diloco.runtime.wire.credit import OwnCredit, PeopleExchange, PersonClaim
 from geo_diloco.runtime.wire.places import PlaceAnswer
-from geo_diloco.runtime.wire.releases import MADE_PRIVATE, RunFeature, newest_feature
 from geo_diloco.runtime.wire.samples import Sample, SamplesInfo
 from geo_diloco.runtime.wire.signed import Order, Signed, open_amendment
 from geo_diloco.runtime.wire.status import RunStatus, build_status, epoch_of
@@ -175,7 +174,6 @@ class Endpoints:
             kept_free=8 * sum(ctx.layout.num_elements),  # a snapshot: weights and momentum in float32
         )
         self._server.is_published = bool(ctx.public_url)
-        self._server.versions.feature = self._newest_feature
         self._server.ask_place = self._ask_place
         self.relays = RelayService(ctx, self._server)
 
@@ -187,15 +185,6 @@ class Endpoints:
     def _node(self) -> ServedNode:
         assert self._begun is not None
         return self._begun
-
-    def _newest_feature(self) -> RunFeature | None:
-        manifest = self._ctx.manifest
-        if self._ctx.policy.current.is_made_private:
-            return MADE_PRIVATE
-        if not self.has_begun:
-            return newest_feature(manifest, manifest.rules(), ())
-        core = self._node.core
-        return newest_feature(manifest, core.rules, core.ledger.amended)
 
     async def listen(self, port: int) -> int:
         """Start the HTTP server and return its port. If `port` is taken and the user did not choose it, use any."""
@@ -345,7 +334,7 @@ class Endpoints:
             loop=self.lag.status(),
             version=__version__,
             refused=self._server.versions.refused(),
-            older_peers=self._server.versions.older_peers({each.peer for each in node.links.rights()}),
+            older_peers=[],
             kept=node.kept.status(),
             **self.history.fields(),
             **node.rollback.status(),
@@ -450,7 +439,6 @@ class Endpoints:
         if not self.has_begun:
             link.close("this peer is still starting")
             return
-        self._server.versions.admitted(link.peer, link.release)
         self._node.links.opened(link, envelope)
 
     def received(self, link: ControlLink, item: Envelope | Signed) -> None:

@@ -32,8 +32,6 @@ from geo_diloco.protocol.access import AccessPolicy, why_not_policy
 from geo_diloco.protocol.plan import PLANNED_CODEC, FleetPlan, rules_with_plan
 from geo_diloco.protocol.reasons import Code, Reason, Why
 
-FIRST_VERSION = "0.1.0"
-"""The first release. It is also assumed for a peer that states none. Such peers speak wire version 5 or 6."""
 _MESSAGE_INTEGER_MAX = (1 << 53) - 1
 """The largest integer in a message. A manifest allows larger ones."""
 REWEIGHTINGS_MAX = 100
@@ -47,8 +45,6 @@ class Amendable:
 
     section: str
     """The manifest's section. Empty for the codecs, which are at its top level."""
-    since: str
-    """The first release that can amend the setting. Older peers can't read such an amendment."""
     limits: Mapping[str, float]
     """The allowed range in manifests and amendments: a lower limit `ge` or `gt`, and an upper one `le` or `lt`."""
     at_limit: Code[()] | None
@@ -57,10 +53,10 @@ class Amendable:
     """The type of a value, taken from the field's annotation."""
 
 
-def _amendable(section: str, *, since: str, at_limit: Code[()] | None = None, **limits: float) -> Any:
-    """Declare a field of `Changes`. Later settings are omitted while unset, so older data keeps its digests."""
-    declared = {"amendable": Amendable(section=section, since=since, limits=limits, at_limit=at_limit)}
-    if since == FIRST_VERSION:
+def _amendable(section: str, *, is_omitted: bool = True, at_limit: Code[()] | None = None, **limits: float) -> Any:
+    """Declare a field of `Changes`. A new one must be omitted while unset, so that stored data keeps its digests."""
+    declared = {"amendable": Amendable(section=section, limits=limits, at_limit=at_limit)}
+    if not is_omitted:
         return dataclasses.field(default=None, metadata=declared)
     return dataclasses.field(default=None, metadata=declared | OPTIONAL, repr=False)
 
@@ -69,32 +65,32 @@ def _amendable(section: str, *, since: str, at_limit: Code[()] | None = None, **
 class Changes:
     """The settings that an amendment changes, named as in the manifest. None leaves a setting unchanged."""
 
-    commits: int | None = _amendable("stop", since="0.1.0", ge=0, le=1 << 62)
-    tokens: int | None = _amendable("stop", since="0.1.0", ge=0, le=1 << 62)
-    minutes: float | None = _amendable("stop", since="0.1.0", ge=0.0, le=1e7)
-    eta: float | None = _amendable("outer", since="0.1.0", gt=0.0, le=10.0, at_limit=Why.ETA_OR_MU_INVALID)
-    mu: float | None = _amendable("outer", since="0.1.0", ge=0.0, lt=1.0, at_limit=Why.ETA_OR_MU_INVALID)
-    quorum: int | None = _amendable("sync", since="0.1.0", ge=1, le=1024)
-    grace: bool | None = _amendable("sync", since="0.1.0")
-    grace_gamma: float | None = _amendable("sync", since="0.1.0", ge=0.0, le=1.0)
-    codec_up: CodecSpec | None = _amendable("", since="0.1.0")  # noqa: RUF009
-    codec_up_choices: tuple[CodecSpec, ...] | None = _amendable("", since="0.1.0")
+    commits: int | None = _amendable("stop", is_omitted=False, ge=0, le=1 << 62)
+    tokens: int | None = _amendable("stop", is_omitted=False, ge=0, le=1 << 62)
+    minutes: float | None = _amendable("stop", is_omitted=False, ge=0.0, le=1e7)
+    eta: float | None = _amendable("outer", is_omitted=False, gt=0.0, le=10.0, at_limit=Why.ETA_OR_MU_INVALID)
+    mu: float | None = _amendable("outer", is_omitted=False, ge=0.0, lt=1.0, at_limit=Why.ETA_OR_MU_INVALID)
+    quorum: int | None = _amendable("sync", is_omitted=False, ge=1, le=1024)
+    grace: bool | None = _amendable("sync", is_omitted=False)
+    grace_gamma: float | None = _amendable("sync", is_omitted=False, ge=0.0, le=1.0)
+    codec_up: CodecSpec | None = _amendable("", is_omitted=False)  # noqa: RUF009
+    codec_up_choices: tuple[CodecSpec, ...] | None = _amendable("", is_omitted=False)
     """The complete new list of alternatives. An empty tuple allows only `codec_up`."""
-    codec_down: CodecSpec | None = _amendable("", since="0.1.0")  # noqa: RUF009
-    learning_rate: float | None = _amendable("inner", since="0.3.0", gt=0.0, le=10.0, at_limit=Why.LEARNING_RATE_ZERO)
-    interval_steps: int | None = _amendable("sync", since="0.3.0", ge=1, le=1_000_000)
-    every_seconds: float | None = _amendable("evaluation", since="0.3.0", ge=0.0, le=1e6)
-    sequences: int | None = _amendable("evaluation", since="0.3.0", ge=1, le=1_000_000)
+    codec_down: CodecSpec | None = _amendable("", is_omitted=False)  # noqa: RUF009
+    learning_rate: float | None = _amendable("inner", gt=0.0, le=10.0, at_limit=Why.LEARNING_RATE_ZERO)
+    interval_steps: int | None = _amendable("sync", ge=1, le=1_000_000)
+    every_seconds: float | None = _amendable("evaluation", ge=0.0, le=1e6)
+    sequences: int | None = _amendable("evaluation", ge=1, le=1_000_000)
     access: AccessPolicy | None = dataclasses.field(default=None, metadata=OPTIONAL)
-    keep_every: int | None = _amendable("evaluation", since="0.14.0", ge=0, le=1 << 62)
-    keep_at: int | None = _amendable("evaluation", since="0.14.0", ge=0, le=1 << 62)
-    batch_size: int | None = _amendable("data", since="0.14.0", ge=1, le=1 << 16)
-    weights: tuple[float, ...] | None = _amendable("data", since="0.14.0")
-    exclude: tuple[str, ...] | None = _amendable("data", since="0.14.0")
+    keep_every: int | None = _amendable("evaluation", ge=0, le=1 << 62)
+    keep_at: int | None = _amendable("evaluation", ge=0, le=1 << 62)
+    batch_size: int | None = _amendable("data", ge=1, le=1 << 16)
+    weights: tuple[float, ...] | None = _amendable("data")
+    exclude: tuple[str, ...] | None = _amendable("data")
     """The complete new list."""
-    cooldown_from: int | None = _amendable("cooldown", since="0.14.0", ge=0, le=1 << 62)
+    cooldown_from: int | None = _amendable("cooldown", ge=0, le=1 << 62)
     """Only `finish` and `extend` set this."""
-    places: int | None = _amendable("sync", since="0.15.0", ge=0, le=1 << 16)
+    places: int | None = _amendable("sync", ge=0, le=1 << 16)
     restore: int | None = dataclasses.field(default=None, metadata=OPTIONAL, repr=False)
     """In an extension: the founder's snapshot from which the run goes on."""
 

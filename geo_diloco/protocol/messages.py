@@ -361,7 +361,7 @@ class Hello:
     obeys_limits: bool = field(default=False, metadata=OPTIONAL, repr=False)
     """Whether the sender obeys a `TrainingLimit`. False if it or the syncer is older than version 0.6.0."""
     is_volunteer: bool | None = field(default=None, metadata=OPTIONAL, repr=False)
-    """Whether the sender may come and go. None if it or the syncer is older than version 0.15.0."""
+    """Whether the sender may come and go."""
 
 
 class NamedPeer(NamedTuple):
@@ -386,7 +386,7 @@ class Welcome:
     allotment: Allotment | None
     """The share of the corpus that is assigned to the learner, or None for a peer that does not train."""
     names: tuple[NamedPeer, ...] = field(default=(), metadata=OPTIONAL, repr=False)
-    """The servers and the electors. Empty if the receiver is older than 0.14.0."""
+    """The servers and the electors."""
 
 
 Activity = Literal["training", "paused", "leaving"]
@@ -434,7 +434,7 @@ class EvaluationReport:
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class LearnerLoss:
-    """A held-out loss and the learners that measured it. Released peers would reject their names in a `Record`."""
+    """A held-out loss and the learners that measured it."""
 
     kind: Literal["learner_loss"] = "learner_loss"
     seq: Seq
@@ -487,18 +487,17 @@ class Progress:
     backlog: Backlog | None = field(default=None, metadata=OPTIONAL, repr=False)
     """Set if the sender's `Hello` said that it obeys limits."""
     download_bytes_per_s: int = field(default=0, metadata=OPTIONAL, repr=False)
-    """The rate of the latest update's download; 0 if unknown, or if the syncer is older than version 0.6.0."""
+    """The rate of the latest update's download; 0 if unknown."""
     workload: DeclaredWork | None = field(default=None, metadata=OPTIONAL, repr=False)
     """Set in a script run, once the script has declared it."""
     metrics: tuple[MetricValue, ...] = field(default=(), metadata=OPTIONAL, repr=False)
-    """What the script has logged since the last report. Empty if the syncer is older than version 0.6.0."""
+    """What the script has logged since the last report."""
     evaluates: EvaluationOffer = field(default="none", metadata=OPTIONAL, repr=False)
-    """Always `none` if the syncer is older than version 0.6.0."""
     is_accelerated: bool = field(default=False, metadata=OPTIONAL, repr=False)
-    """Whether the learner measures on an accelerator, and audits too. False if the syncer is older than 0.13.0."""
+    """Whether the learner measures on an accelerator, and audits too."""
     learning_rate: float | None = field(default=None, metadata=OPTIONAL, repr=False)
     gradient_norm: float | None = field(default=None, metadata=OPTIONAL, repr=False)
-    """Like `learning_rate`, as in the last `OptimizerMeasured`. Both are None if the syncer is older than 0.14.0."""
+    """Like `learning_rate`, as in the last `OptimizerMeasured`."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -513,7 +512,7 @@ class RoundOpen:
     """The fragment's current version: a fresh contribution is based on it."""
     base: Digest
     collect_at: str
-    """Always empty; older learners require it. `CollectorTable` says where to upload."""
+    """Unused; stored tapes contain it. `CollectorTable` says where to upload."""
     progress_ms: int = 1000
     """The requested interval between `Progress` messages. A learner shortens it if necessary to stay live."""
 
@@ -568,7 +567,7 @@ class Goodbye:
     kind: Literal["goodbye"] = "goodbye"
     reason: Text
     has_ended: bool = field(default=False, metadata=OPTIONAL, repr=False)
-    """Whether the learner's script came to its own end. Never set for a syncer older than version 0.10.0."""
+    """Whether the learner's script came to its own end."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)

@@ -137,8 +137,8 @@ class GroupCrew:
     def trusted(self) -> list[tuple[MemberRecord, MemberSighting]]:
         return [(member, seen) for member, seen in self.members.values() if member.is_trusted]
 
-    def why_no_standby(self, member: MemberRecord, seen: MemberSighting) -> str:
-        return why_no_standby(member, seen, has_relay=self._host.has_relay)
+    def why_no_standby(self, seen: MemberSighting) -> str:
+        return why_no_standby(seen, has_relay=self._host.has_relay)
 
     @property
     def is_cut_off(self) -> bool:
@@ -223,7 +223,7 @@ class GroupCrew:
         """A holder needs its invite to try again. One with an abandoned model would give that up for this branch."""
         if member in self.abandoned_models():
             return False
-        return self.run in seen.kept or not self.why_no_standby(member, seen)
+        return self.run in seen.kept or not self.why_no_standby(seen)
 
     def _invites(self, role: AccessRole, issued: Mapping[str, str], keys: list[str]) -> dict[str, str]:
         rights = self._rights()

@@ -122,9 +122,6 @@ class Succession:
         has_settled = time.monotonic() - self._outlook_since >= SETTLE_S
         if outlook is not None and (has_settled or not outlook.may_pass):
             self._tell("outlook", outlook.text)
-        outdated = [member.name for member, _ in self._crew.members.values() if member.is_outdated]
-        if outdated and self._crew.trusted():
-            self._tell("outdated", f"to vote and to go on without this machine, {' and '.join(outdated)} must upgrade")
         if names := " and ".join(each.name for each in self._crew.abandoned_models()):
             kept = "keeps that model until this machine has finished the run itself"
             self._tell("abandoned", f"{names} had finished the run while out of reach, and {kept}")
@@ -133,7 +130,7 @@ class Succession:
         """Return None if there is nothing new to say yet."""
         crew = self._crew
         waits = "the run would wait for this machine"
-        obstacles = {member.name: crew.why_no_standby(member, seen) for member, seen in crew.trusted()}
+        obstacles = {member.name: crew.why_no_standby(seen) for member, seen in crew.trusted()}
         if not obstacles:
             return _Outlook(f"{waits}; to let a member take over, run `geo-diloco group trust {self._group} MEMBER`")
         is_cut_off = not any(seen.is_online for _, seen in crew.members.values())
@@ -202,7 +199,7 @@ class Succession:
     def _waiting_text(self, patience_s: float) -> str:
         crew = self._crew
         holders = _holders(crew)
-        reasons = [(each.name, crew.why_no_standby(each, seen)) for each, seen in holders.values()]
+        reasons = [(each.name, crew.why_no_standby(seen)) for each, seen in holders.values()]
         facts = ", and ".join(f"{name} {why or 'is starting'}" for name, why in reasons)
         limit = "" if math.isinf(patience_s) else f" for {duration_text(patience_s)}"
         awaited = "the finished model" if crew.has_result else "the run's newest work"
@@ -258,7 +255,7 @@ class Succession:
         return Shortfall.SILENT
 
     def _can_serve(self, member: MemberRecord, seen: MemberSighting) -> bool:
-        return member.is_trusted and self._crew.run in seen.kept and not self._crew.why_no_standby(member, seen)
+        return member.is_trusted and self._crew.run in seen.kept and not self._crew.why_no_standby(seen)
 
 
 def patience(crew: GroupCrew, behind_s: float) -> float:

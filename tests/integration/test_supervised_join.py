@@ -1,6 +1,5 @@
 """What the supervisor of a peer without a group keeps across a restart, and when it starts no other process."""
 
-import json
 import os
 import signal
 import subprocess
@@ -14,7 +13,6 @@ from geo_diloco.node.processes.attempts import SINGLE_RUN_CRASHES
 from geo_diloco.serving.crew import LEARNER_FOLDER
 from tests.journeys.features import SingleRun
 from tests.journeys.group import FinetuneRun
-from tests.support.forks import PYTHON
 from tests.support.small_group import FIRST, base_of, with_machines
 from tests.support.waiting import is_alive
 
@@ -88,9 +86,3 @@ def test_the_supervisor_loads_no_large_library():
     code = "import sys, geo_diloco.cli.join, geo_diloco.serving.supervised; print(*sys.modules)"
     modules = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout.split()
     assert not {"torch", "numpy", "hivemind", "transformers", "aiohttp"} & set(modules)
-
-
-@pytest.mark.parametrize("module", ["geo_diloco.groups.learner", "geo_diloco.tools.group.learner"])
-def test_a_member_that_outlives_an_upgrade_finds_its_program(module):
-    done = subprocess.run([PYTHON, "-m", module, "describe"], input=b'{"device": "cpu"}\n', capture_output=True)
-    assert json.loads(done.stdout) == {"event": "device", "name": "cpu", "has_gpu": False}

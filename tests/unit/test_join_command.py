@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from geo_diloco.cli import start
-from geo_diloco.common.join_command import commands_from, join_commands, public_source
+from geo_diloco.common.join_command import commands_from, install_advice, join_commands, public_source
 from geo_diloco.node.startup.found import FounderInfo
 
 COMMIT = "0123456789" * 4
@@ -29,6 +29,24 @@ def test_every_line_installs_the_commit_that_this_copy_came_from(tmp_path, monke
     assert f"git+https://example.org/lab/repo@{COMMIT}" in lines["Windows PowerShell"]
     assert f"https://example.org/lab/repo.git#{COMMIT}" in shlex.split(lines["Docker"])
     assert all(line.endswith(" INVITE --volunteer --name NAME") for line in lines.values())
+
+
+@pytest.mark.parametrize(
+    ("url", "fields", "requirement"),
+    [
+        ("https://example.org/lab/repo", GIT, "git+https://example.org/lab/repo@v2.0.0"),
+        (
+            "https://github.com/lab/repo/releases/download/v1.0/geo_diloco-1.0-py3-none-any.whl",
+            WHEEL,
+            "https://github.com/lab/repo/releases/download/v2.0.0/geo_diloco-2.0.0-py3-none-any.whl",
+        ),
+        ("https://user:secret@example.org/repo.git", GIT, "-c constraints.txt ."),
+    ],
+)
+def test_another_release_comes_from_the_same_place(tmp_path, monkeypatch, url, fields, requirement):
+    (tmp_path / "direct_url.json").write_text(json.dumps({"url": url, **fields}))
+    monkeypatch.setattr(metadata, "distribution", lambda name: metadata.PathDistribution(tmp_path))
+    assert install_advice("2.0.0", python="python").endswith(f"with: python -m pip install {requirement}")
 
 
 def test_a_wheel_is_named_with_its_digest_and_only_a_released_one_has_an_image():

@@ -6,8 +6,6 @@ import re
 import string
 from dataclasses import replace
 
-import pytest
-
 from geo_diloco.common.wording import BRIEF_WORDING, WORDING, text_of, with_text
 from geo_diloco.protocol.effects import Note, Send
 from geo_diloco.protocol.events import ContributionChecked, UploadFailed

@@ -77,10 +77,9 @@ class DescriptionHandler:
             with suppress(TransferError, RefusedError, RemoteProtocolError, TimeoutError):
                 async with asyncio.timeout(ANSWER_S):
                     run = await exchange_description(self._session, url, offered)
-                self._is_due = not is_settled and run is not None
-                if run is not None:
-                    self._adopt(run)
-                    return True
+                self._is_due = not is_settled
+                self._adopt(run)
+                return True
             return False
 
     def _adopt(self, run: Description) -> None:

@@ -25,25 +25,18 @@ from geo_diloco.protocol.ballots import Append, Need, Refuse
 from geo_diloco.protocol.effects import CloseConnection, Send
 from geo_diloco.protocol.events import Connected, Disconnected, Received
 from geo_diloco.protocol.messages import (
-    AuditReport,
-    CollectorTable,
     Durable,
     Envelope,
-    EvaluationReport,
-    Goodbye,
     Hello,
-    LearnerLoss,
     Message,
     NamedPeer,
-    Progress,
     Welcome,
 )
 from geo_diloco.runtime.driver import Driver, Interpreter
 from geo_diloco.runtime.net.control import CLOSE_PROTOCOL, ControlLink
 from geo_diloco.runtime.wire.identity import Identity
-from geo_diloco.runtime.wire.releases import RELAY_SINCE
 from geo_diloco.runtime.wire.signed import Signed, seal_envelope
-from geo_diloco.runtime.wire.urls import address_from_url, is_relayed
+from geo_diloco.runtime.wire.urls import address_from_url
 
 NONCE = re.compile(r"\?nonce=[0-9a-f]+")
 """The random part of a control URL. It is removed from logged errors, so that repeats are logged only once."""
@@ -222,18 +215,9 @@ class Links:
             self._send_on(effect, link)
 
     def _report_connected(self, link: ControlLink, *, seeking: bool) -> None:
-        release = link.release if seeking else None
-        if release is None:
-            self._driver.feed(Connected(link.peer, seeking))
-            return
-        event = Connected(
-            link.peer,
-            seeking,
-            knows_collectors=release.knows_collectors,
-            knows_limits=release.knows_limits,
-            takes_dense_closing=release.takes_dense_closing,
+        self._driver.feed(
+            Connected(link.peer, seeking, knows_collectors=seeking, knows_limits=seeking, takes_dense_closing=seeking)
         )
-        self._driver.feed(event)
 
     def _take_names(self, link: ControlLink, message: Message) -> Message:
         """Learn the names in a message, and return it without those that only the handlers use."""
@@ -359,27 +343,8 @@ class Links:
         return replace(message, names=names)
 
     def _send_on(self, effect: Send, link: ControlLink) -> None:
-        knows_site_details = link.release and link.release.knows_site_details
-        if isinstance(effect.message, Welcome | Durable) and knows_site_details:
+        if isinstance(effect.message, Welcome | Durable):
             effect = replace(effect, message=self._with_new_names(effect.message, effect.to))
-        if isinstance(effect.message, Progress) and not knows_site_details:
-            effect = replace(effect, message=replace(effect.message, learning_rate=None, gradient_norm=None))
-        if isinstance(effect.message, Hello) and not (link.release and link.release.knows_volunteers):
-            effect = replace(effect, message=replace(effect.message, is_volunteer=None))
-        if isinstance(effect.message, Goodbye) and not (link.release and link.release.knows_ended_scripts):
-            effect = replace(effect, message=replace(effect.message, has_ended=False))
-        if isinstance(effect.message, Progress) and not (link.release and link.release.knows_accelerators):
-            effect = replace(effect, message=replace(effect.message, is_accelerated=False))
-        knows_pauses = link.release and link.release.knows_pauses
-        if isinstance(effect.message, EvaluationReport) and not knows_pauses:
-            effect = replace(effect, message=replace(effect.message, paused_ms=0))
-        if isinstance(effect.message, AuditReport) and not knows_pauses:
-            result = replace(effect.message.result, paused_ms=0)
-            effect = replace(effect, message=replace(effect.message, result=result))
-        if isinstance(effect.message, CollectorTable) and link.release and link.release.is_before(RELAY_SINCE):
-            # Such a peer would never get a relayed collector's updates, because it does not ask the syncer instead.
-            reachable = tuple(each for each in effect.message.collectors if not is_relayed(each.address))
-            effect = replace(effect, message=replace(effect.message, collectors=reachable))
         if isinstance(effect.message, Refuse):  # its receiver logs the sentence
             effect = replace(effect, message=replace(effect.message, detail=brief_text_of(effect.message.detail)))
 
@@ -390,8 +355,6 @@ class Links:
                 self._driver.fail(exc)
                 raise
 
-        if isinstance(effect.message, LearnerLoss) and not (link.release and link.release.knows_limits):
-            return
         if isinstance(effect.message, Need):
             put_newest(self._asked_at, effect.to, self._driver.now(), ASKED_MAX)
         link.send_sealed(seal)

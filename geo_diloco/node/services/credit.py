@@ -123,7 +123,7 @@ class CreditService:
 
     async def follow_syncer(self, session: Session, syncer: SyncerConnection) -> None:
         while True:
-            has_failed = not await self.copy_from_syncer(session, syncer)  # an older release has no such route
+            has_failed = not await self.copy_from_syncer(session, syncer)
             await asyncio.sleep(RETRY_S if has_failed else LOOK_S)
 
     async def copy_from_syncer(self, session: Session, syncer: SyncerConnection) -> bool:

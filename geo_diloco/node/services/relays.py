@@ -87,7 +87,7 @@ class RelayService:
         await all_answers(contacts, lambda address: self._exchange_with(session, url_from_address(address), b""))
 
     async def _exchange_with(self, session: Session, url: str, offered: bytes) -> None:
-        with suppress(TransferError, RemoteProtocolError):  # an older release has no such route
+        with suppress(TransferError, RemoteProtocolError):
             self._exchange(await exchange_relay_list(session, url, offered))
 
     async def report_outages(self, driver: Driver) -> None:

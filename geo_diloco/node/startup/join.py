@@ -89,6 +89,7 @@ from geo_diloco.runtime.net.client import (
     fetch_snapshot,
     known_relays,
 )
+from geo_diloco.runtime.net.control import check_wire_version
 from geo_diloco.runtime.net.signing import sign_requests
 from geo_diloco.runtime.storage.assets import AssetStore
 from geo_diloco.runtime.storage.disk import atomic_write
@@ -156,8 +157,18 @@ class JoinContext:
 
     def until_refused(self) -> AbstractAsyncContextManager[None]:
         """Sign requests, and raise RefusedError in the body if a contact from the invite or the user refuses them."""
-        named = Contacts((*self.invite.contacts, *self.book.given.addresses)).addresses
-        return sign_requests(self.session, self.principal).until_refused(map(url_from_address, named))
+        return sign_requests(self.session, self.principal).until_refused(map(url_from_address, self._named_contacts))
+
+    @property
+    def _named_contacts(self) -> tuple[str, ...]:
+        return Contacts((*self.invite.contacts, *self.book.given.addresses)).addresses
+
+    async def check_wire_version(self) -> None:
+        """Raise WireMismatch before any download. Only a contact from the invite or the user is believed."""
+        if not self.url or address_from_url(self.url) not in self._named_contacts:
+            return
+        async with at_most(HEAD_START_S):
+            await check_wire_version(self.session, self.url, self.invite.run)
 
     def check_role(self, needed: AccessRole) -> None:
         """Raise RefusedError before any large download if the invite does not allow the role."""
@@ -264,6 +275,7 @@ async def enter(
     try:
         async with join.until_refused():
             await _find_run_or_its_end(join, serves=serves)
+            await join.check_wire_version()
             save_credential(run_dir, join.principal)
             if join.url:  # for `status`, while this peer is still downloading
                 await book.remember(Contacts(), Contacts((address_from_url(join.url),)))

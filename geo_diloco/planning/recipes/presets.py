@@ -73,7 +73,7 @@ def preset_manifest(name: ModelName) -> RunManifest:
             return replace(
                 demo,
                 model=ModelSpec(
-                    factory="geo_diloco.training.digits:vit_on_digits",  # a released path
+                    factory="geo_diloco.models.digits:vit_on_digits",
                     factory_arguments={"width": 32, "num_layers": 2},
                 ),
                 data=replace(demo.data, sequence_length=16, batch_size=32),

@@ -47,7 +47,7 @@ async def check_reachability(session: Session, url: str, port: int) -> Reachabil
 
 
 async def publish_record(session: Session, url: str, record: PeerRecord, identity: Identity) -> None:
-    """Sign a record that expires by the bootstrap's clock, and store it there. Older releases refuse this."""
+    """Sign a record that expires by the bootstrap's clock, and store it there."""
     expiration = (await fetch_info(session, url)).time + EXPIRES_S
     value = signed_record(record, expiration, sign=identity.sign)
     body = SignedRecord(peer=record.peer, value=value, expiration=expiration).model_dump_json()

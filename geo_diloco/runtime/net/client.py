@@ -34,7 +34,6 @@ from geo_diloco.runtime.net.connector import (
     PeerConnector,
     PeerRequest,
     PeerResponse,
-    PlainServerError,
 )
 from geo_diloco.runtime.net.relay import RelayRefusedError
 from geo_diloco.runtime.net.relay_choice import KnownRelays
@@ -87,10 +86,6 @@ class PortClosedError(TransferError):
 
     For a relayed peer, the relay saw that peer close its registration. A relay that is down is never this error.
     """
-
-
-class NoTlsError(TransferError):
-    """The server answered without TLS: it has the release with wire version 5, or is not a peer."""
 
 
 class BusyError(TransferError):
@@ -292,7 +287,7 @@ def _error_class(failure: ConnectError) -> type[TransferError]:
         return PortClosedError
     if isinstance(failure, HandshakeStalledError):
         return StalledPathError
-    return NoTlsError if isinstance(failure, PlainServerError) else TransferError
+    return TransferError
 
 
 async def explain_timeout(session: Session, base_url: str) -> TransferError:
@@ -485,20 +480,18 @@ async def post_order(session: Session, base_url: str, order: Callable[[str], str
             return (await read_bounded(response, _ERROR_BYTES_MAX, deadline)).decode("utf-8", "replace")
 
 
-async def exchange_description(session: Session, base_url: str, offered: Description) -> Description | None:
-    """Offer parts of a script run's description, if any, and return the run's. A peer before 0.12.0 gives None."""
+async def exchange_description(session: Session, base_url: str, offered: Description) -> Description:
+    """Offer parts of a script run's description, if any, and return the run's."""
     url = f"{base_url}/v1/description"
     request = session.post(url, data=description_bytes(offered)) if offered else session.get(url)
     async with translate_http_errors(url), Deadline(STALL_S) as deadline, request as response:
         deadline.touch()
-        if response.status == 404:
-            return None
         await raise_for_status(response)
         return parse_description(await read_bounded(response, DESCRIPTION_BYTES_MAX, deadline))
 
 
 async def post_samples(session: Session, base_url: str, answers: dict[str, Any]) -> None:
-    """Send the fields of a `LearnerSample` to the syncer. One before 0.12.0 raises TransferRefused."""
+    """Send the fields of a `LearnerSample` to the syncer."""
     url = f"{base_url}/v1/samples"
     request = session.post(url, data=json.dumps(answers).encode())
     async with translate_http_errors(url), Deadline(STALL_S) as deadline, request as response:
@@ -517,13 +510,8 @@ async def exchange_relay_list(session: Session, base_url: str, signed: bytes) ->
 
 
 async def post_place(session: Session, base_url: str) -> PlaceAnswer:
-    """Ask for a place in the run. A server before 0.15.0 sets no limit."""
-    try:
-        return parse_places(PlaceAnswer, await _post(session, f"{base_url}/v1/place", b"", PLACE_BYTES_MAX))
-    except TransferRefused as exc:
-        if exc.status == 404:
-            return PlaceAnswer()
-        raise
+    """Ask for a place in the run."""
+    return parse_places(PlaceAnswer, await _post(session, f"{base_url}/v1/place", b"", PLACE_BYTES_MAX))
 
 
 async def post_place_list(session: Session, base_url: str, places: PlaceList) -> PlaceList:
@@ -533,7 +521,7 @@ async def post_place_list(session: Session, base_url: str, places: PlaceList) ->
 
 
 async def post_claim(session: Session, base_url: str, claim: PersonClaim, *, counters: ByteCounters) -> OwnCredit:
-    """Say whose machine this is, and learn where that person stands. A peer before 0.15.0 raises TransferRefused."""
+    """Say whose machine this is, and learn where that person stands."""
     sent = claim.to_bytes()
     body = await _post(session, f"{base_url}/v1/credit", sent, OWN_CREDIT_BYTES_MAX)
     counters.control_out += len(sent)

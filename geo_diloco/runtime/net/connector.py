@@ -34,7 +34,6 @@ from geo_diloco.runtime.net.relay_choice import RELAYS_HEADER, KnownRelays
 from geo_diloco.runtime.net.relay_watch import RelayWatch
 from geo_diloco.runtime.net.tls import HANDSHAKE_S, PlainTextError, TlsTransport, peer_of
 from geo_diloco.runtime.wire.published import PUBLISHED_HEADER
-from geo_diloco.runtime.wire.releases import RELEASE_WITHOUT_TLS, THIS_RELEASE, incompatibility
 from geo_diloco.runtime.wire.urls import ANY_PEER, host_port, route_of, split_route
 from geo_diloco.system.local_socket import server_socket_address, socket_name
 
@@ -62,10 +61,6 @@ Authorizer = Callable[[aiohttp.ClientRequest, str], None]
 
 class HandshakeError(ConnectError):
     """The server does not speak TLS 1.3, or is not the expected one."""
-
-
-class PlainServerError(HandshakeError):
-    """The server answered without TLS, as the release with wire version 5 does."""
 
 
 class HandshakeStalledError(HandshakeError):
@@ -326,8 +321,7 @@ async def _handshake(raw: asyncio.Transport, context: ssl.SSLContext, hostname: 
         if hostname:
             hint = "the reverse proxy needs TLS 1.3 and a certificate that this machine trusts (see SSL_CERT_FILE)"
         elif isinstance(waiter.failure, PlainTextError):
-            hint = f"unless another service uses that port, {incompatibility(THIS_RELEASE, RELEASE_WITHOUT_TLS)}"
-            raise PlainServerError(f"TLS handshake failed ({reason})", hint)
+            hint = "another service may use that port"
         raise HandshakeError(f"TLS handshake failed ({reason})", hint)
     return transport
 

@@ -40,7 +40,7 @@ from geo_diloco.runtime.net.signing import CredentialRefused, sign_requests
 from geo_diloco.runtime.net.tls import peer_of
 from geo_diloco.runtime.wire.credentials import Credential
 from geo_diloco.runtime.wire.identity import Identity, is_peer_id, verify
-from geo_diloco.runtime.wire.releases import THIS_RELEASE, PeerRelease, incompatibility
+from geo_diloco.runtime.wire.releases import PeerRelease, WireMismatch
 from geo_diloco.runtime.wire.signed import LINE_BYTES_MAX, MESSAGE_LINE_BYTES_MAX, Signed, open_envelope, unpack_line
 from geo_diloco.runtime.wire.urls import address_from_url, pinned
 from geo_diloco.version import __version__
@@ -109,8 +109,6 @@ class ControlLink:
         """Whether the other end refused this peer permanently."""
         self.direct_url = ""
         """The URL that this end dialed, if the peer itself answered there rather than a reverse proxy."""
-        self.release: PeerRelease | None = None
-        """The release that the other end states, if any."""
         self._socket = socket
         self._run = run
         self._own = own
@@ -333,7 +331,7 @@ class ControlLink:
         except TimeoutError:
             self.close(_TOO_SLOW)
             self._abort()
-        except (aiohttp.ClientError, OSError):
+        except aiohttp.ClientError, OSError:
             self.close(_LOST)
             self._abort()
 
@@ -375,13 +373,13 @@ class _Greeting:
     nonce: str
     credential: Credential | None
     policy: str
-    release: PeerRelease
 
 
-def greeting(access: AccessControl, nonce: str, wire: int = WIRE_VERSION) -> str:
+def greeting(access: AccessControl, nonce: str) -> str:
     """Build the accepting end's first message, which proves its identity and shows its credential and policy."""
     own = access.own
-    fields = {"nonce": nonce, "run": own.run, "peer": own.identity.peer_id, "wire": wire, "version": __version__}
+    fields: dict[str, object] = {"nonce": nonce, "run": own.run, "peer": own.identity.peer_id}
+    fields |= {"wire": WIRE_VERSION, "version": __version__}
     signature = own.identity.sign(_greeting_statement(own.run, nonce))
     credential = own.credential.to_string() if own.credential else ""
     return json.dumps({**fields, "signature": signature, "credential": credential, "policy": access.policy.signed})
@@ -435,7 +433,6 @@ async def connect_control(
             socket, run=run, own=identity.peer_id, peer=server.peer, nonce=server.nonce, counters=counters
         )
         link.direct_url = base_url if peer_of(socket) == server.peer else ""
-        link.release = server.release
         async with link.running():
             link.authorize(lambda: _server_rights(server, access))
             if access is not None and access.policy.signed not in ("", server.policy):
@@ -455,19 +452,33 @@ async def check_peer_at(
     relays: KnownRelays | None = None,
 ) -> None:
     """Check that a peer accepts a new connection at this URL. Raises as `connect_control` does."""
-    own_nonce = new_nonce_half()
     async with make_session() as session:
         if relays is not None:
             share_relays(session, relays)
         if access is not None:
             sign_requests(session, access.own)
-        socket = await _dial(session, pinned(base_url, expected), own_nonce)
-        try:
-            server = await _read_greeting(socket, address_from_url(base_url), run, own_nonce)
-        finally:
-            with suppress(TimeoutError):
-                await _close(socket)
+        server = await _fetch_greeting(session, pinned(base_url, expected), run)
     _check_server(server, address_from_url(base_url), expected, access)
+
+
+async def check_wire_version(session: Session, base_url: str, run: RunId) -> None:
+    """Raise WireMismatch if the peer greets with another wire version. Other failures are left to later requests."""
+    try:
+        await _fetch_greeting(session, base_url, run)
+    except WireMismatch:
+        raise
+    except RefusedError, RemoteProtocolError, TransferError:
+        pass
+
+
+async def _fetch_greeting(session: Session, base_url: str, run: RunId) -> _Greeting:
+    own_nonce = new_nonce_half()
+    socket = await _dial(session, base_url, own_nonce)
+    try:
+        return await _read_greeting(socket, address_from_url(base_url), run, own_nonce)
+    finally:
+        with suppress(TimeoutError):
+            await _close(socket)
 
 
 async def _dial(session: Session, base_url: str, nonce: str) -> aiohttp.ClientWebSocketResponse:
@@ -500,11 +511,8 @@ async def _read_greeting(
         peer, nonce, their_run, wire = fields["peer"], fields["nonce"], fields["run"], fields["wire"]
     except (ValueError, RecursionError, KeyError, TypeError) as exc:
         raise RemoteProtocolError(f"{base_url} sent a malformed greeting") from exc
-    if type(wire) is not int or not 0 < wire < 10_000:
-        raise RefusedError(f"{base_url} speaks an unknown wire version, and this peer has {THIS_RELEASE}")
-    release = PeerRelease.from_greeting(fields.get("version"), wire)
-    if reason := incompatibility(THIS_RELEASE, release):
-        raise RefusedError(f"{base_url} speaks wire version {wire}; {reason}")
+    if wire != WIRE_VERSION:
+        raise WireMismatch(PeerRelease.from_user_agent(f"geo-diloco/{fields.get('version')} wire/{wire}"))
     if their_run != run:
         raise RefusedError(f"{base_url} serves run {str(their_run)[:12]}, wanted {run[:12]}")
     if not is_peer_id(peer):
@@ -518,7 +526,7 @@ async def _read_greeting(
     is_signed = verify(peer, _greeting_statement(run, nonce), fields.get("signature"))
     if not is_signed or not isinstance(credential, str) or not isinstance(policy, str):
         raise RemoteProtocolError(f"{base_url} did not prove its identity", peer=peer)
-    return _Greeting(PeerId(peer), nonce, Credential.parse(credential) if credential else None, policy, release)
+    return _Greeting(PeerId(peer), nonce, Credential.parse(credential) if credential else None, policy)
 
 
 def _truncate_reason(reason: str) -> bytes:

@@ -112,9 +112,7 @@ def translate_relay_errors() -> Iterator[None]:
     try:
         yield
     except RemoteProtocolError as exc:
-        raise RelayDownError(
-            "the service on that port is not a relay", "check the port, and that the bootstrap has 0.6.0 or newer"
-        ) from exc
+        raise RelayDownError("the service on that port is not a relay", "check the port") from exc
     except ProxyTargetError as exc:
         raise RelayDownError(f"the relay does not answer: {exc.problem}", exc.remedy) from exc
     except (OSError, EOFError, UnicodeError) as exc:

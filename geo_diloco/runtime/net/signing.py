@@ -15,13 +15,14 @@ import aiohttp
 from yarl import URL
 
 from geo_diloco.common.tables import put_newest
-from geo_diloco.errors import TransferError
+from geo_diloco.errors import RefusedError, TransferError
 from geo_diloco.manifest import PeerId
 from geo_diloco.runtime.net.access import DENIALS, AccessDenied
 from geo_diloco.runtime.net.client import Response, Session, add_middleware, make_session, set_authorizer
 from geo_diloco.runtime.net.connector import PeerConnector, PeerRequest
 from geo_diloco.runtime.wire.authorization import CHALLENGE, DENIAL_HEADER, Principal
 from geo_diloco.runtime.wire.identity import is_peer_id
+from geo_diloco.runtime.wire.releases import RELEASE_HEADER, PeerRelease, WireMismatch
 from geo_diloco.runtime.wire.urls import split_route
 
 TICKETS_MAX = 1024
@@ -37,6 +38,14 @@ class CredentialRefused(TransferError):
         super().__init__(f"{address}: {self.denial}")
 
 
+class VersionRefused(TransferError):
+    """One server refused this process's wire version. Like `CredentialRefused`, that is not final."""
+
+    def __init__(self, address: str, user_agent: str) -> None:
+        self.denial = WireMismatch(PeerRelease.from_user_agent(user_agent))
+        super().__init__(f"{address}: {self.denial}")
+
+
 class RequestSigner:
     """Signs one session's requests, and keeps the anti-replay ticket that each server issued.
 
@@ -47,7 +56,7 @@ class RequestSigner:
         self.principal = principal
         self.may_upload_to: Callable[[PeerId], bool] = lambda peer: True
         self._tickets: dict[URL, tuple[str, Iterator[int]]] = {}
-        self._on_outcome: list[Callable[[URL, AccessDenied | None], None]] = []
+        self._on_outcome: list[Callable[[URL, RefusedError | None], None]] = []
 
     def __call__(self, request: aiohttp.ClientRequest, server: str) -> None:
         if request.method == "PUT" and is_peer_id(server) and not self.may_upload_to(PeerId(server)):
@@ -67,9 +76,11 @@ class RequestSigner:
         if response.status == 401:
             response.release()
             raise TransferError(f"{origin.authority} asks for a newly signed request")
-        refusal = None
+        refusal: CredentialRefused | VersionRefused | None = None
         if response.status == 403 and (reason := response.headers.get(DENIAL_HEADER, "")) in DENIALS:
             refusal = CredentialRefused(origin.authority, reason)
+        elif response.status == 403 and RELEASE_HEADER in response.headers:
+            refusal = VersionRefused(origin.authority, response.headers[RELEASE_HEADER])
         if refusal is not None or response.ok:
             for notify in self._on_outcome:
                 notify(origin, refusal.denial if refusal else None)
@@ -87,7 +98,7 @@ class RequestSigner:
 
     @asynccontextmanager
     async def until_refused(self, trusted: Iterable[str]) -> AsyncIterator[None]:
-        """Cancel the enclosed block and raise AccessDenied once the credential is finally refused.
+        """Cancel the enclosed block and raise RefusedError once the credential or the version is finally refused.
 
         A refusal is final if it comes from one of the `trusted` base URLs and no server accepts the credential within
         `SECOND_OPINION_S`.
@@ -96,9 +107,9 @@ class RequestSigner:
         for url in trusted:
             with suppress(ValueError):  # reported when it is dialed
                 origins.add(_origin(URL(url), split_route(URL(url).raw_path)[0]))
-        timeout, denials = asyncio.timeout(None), list[AccessDenied]()
+        timeout, denials = asyncio.timeout(None), list[RefusedError]()
 
-        def notify(origin: URL, denial: AccessDenied | None) -> None:
+        def notify(origin: URL, denial: RefusedError | None) -> None:
             if denial is None and denials and not timeout.expired():
                 denials.clear()
                 timeout.reschedule(None)

@@ -53,7 +53,7 @@ from geo_diloco.runtime.net.limits import (
 from geo_diloco.runtime.net.relay_choice import RELAYS_HEADER
 from geo_diloco.runtime.net.sockets import READ_BYTES, prepare
 from geo_diloco.runtime.net.tls import TlsAcceptor
-from geo_diloco.runtime.net.versions import VersionGate, client_release
+from geo_diloco.runtime.net.versions import VersionGate
 from geo_diloco.runtime.server.auth import Authenticator, rights_of
 from geo_diloco.runtime.server.blobs import BlobPort, BlobPublisher, BlobRoutes
 from geo_diloco.runtime.server.cache import CacheSupplier
@@ -181,7 +181,7 @@ class HttpServer:
         """`kept_free` is the disk space in bytes that contributions must leave free."""
         self._access = access or AccessControl.without_roles(Principal(port.run, identity))
         self.auth = Authenticator(self._access)
-        self.versions = VersionGate(self._access)
+        self.versions = VersionGate()
         self.counters = ByteCounters()
         self._bandwidth = bandwidth or BandwidthLimits()
         self._budgets = ClientBudgets()
@@ -230,7 +230,7 @@ class HttpServer:
     async def start(self, host: str, port: int) -> int:
         """Start listening and return the port, which the system chooses if `port` is 0. Raises ConfigError."""
         app = web.Application(
-            middlewares=[self._mark_busy, refusals, self.versions.middleware, self.auth.middleware, self._throttle]
+            middlewares=[self._mark_busy, refusals, self.auth.middleware, self._throttle, self.versions.middleware]
         )
         app.on_response_prepare.append(self._state_streams)
         app.on_response_prepare.append(self._state_relays)
@@ -383,8 +383,6 @@ class HttpServer:
     # ---- metadata
 
     async def _run(self, request: web.Request) -> web.StreamResponse:
-        if (refusal := self.versions.refuse_manifest(request)) is not None:
-            return refusal
         return await self._respond(request, self._port.manifest, "application/json")
 
     async def _layout(self, request: web.Request) -> web.StreamResponse:
@@ -557,11 +555,10 @@ class HttpServer:
             rate_limit=RateLimit(),
             turns=self._turns,
         )
-        link.release = client_release(request)
         self._all_links[link] = address
         try:
             async with link.running():
-                link.send(greeting(self._access, nonce, self.versions.greeting_wire(request)))
+                link.send(greeting(self._access, nonce))
                 await self._serve(link, request)
         finally:
             self._all_links.pop(link, None)

@@ -1,8 +1,7 @@
 """Share a server's connections and piece buffers among blob transfers, and queue the transfers that do not fit.
 
-Clients are told how many streams they may use, but releases before 0.5.0 ignore that. Refusing their extra streams
-would not help, because each refusal pauses the whole transfer. The queue therefore admits whole transfers, each with
-as many streams as its client is expected to open (docs/design/transport.md).
+Refusing a single stream would not help, because each refusal pauses the whole transfer. The queue therefore admits
+whole transfers, each with as many streams as its client is told to open (docs/design/transport.md).
 """
 
 from __future__ import annotations
@@ -21,7 +20,6 @@ from geo_diloco.protocol.messages import BlobRef
 from geo_diloco.runtime.net.budgets import Requester
 from geo_diloco.runtime.net.connector import STREAMS_ALLOWED_MAX
 from geo_diloco.runtime.net.limits import CLIENTS_MAX, RecentPeers
-from geo_diloco.runtime.net.versions import client_release
 from geo_diloco.runtime.server.responses import METER, Refusal
 from geo_diloco.runtime.storage.partial import PIECE_BUFFER_BYTES_MAX
 from geo_diloco.runtime.storage.pieces import PIECE_BYTES
@@ -58,7 +56,6 @@ in three queues.
 """
 EARLY_REQUESTS_MAX = 128
 """The most uploads that are held for that long. Each keeps up to half a MiB in its connection's buffer."""
-_FOLLOWS_LIMIT_SINCE = "0.5.0"
 
 
 class _TransferKey(NamedTuple):
@@ -172,7 +169,7 @@ class TransferQueue:
             yield False
             return
         key = _TransferKey(requester, ref, is_upload)
-        transfer = self._transfers.get(key) or self._enqueue(key, request)
+        transfer = self._transfers.get(key) or self._enqueue(key)
         transfer.open_requests += 1
         if transfer.expiry is not None:
             transfer.expiry.cancel()
@@ -215,12 +212,11 @@ class TransferQueue:
         refusal.headers[QUEUED_HEADER] = str(self.num_waiting)
         return refusal
 
-    def _enqueue(self, key: _TransferKey, request: web.Request) -> _QueuedTransfer:
+    def _enqueue(self, key: _TransferKey) -> _QueuedTransfer:
         if len(self._transfers) >= CLIENTS_MAX:
             raise self._refusal(self._retry_after_s())
-        release, size = client_release(request), key.ref.size
-        follows_limit = release is not None and not release.is_before(_FOLLOWS_LIMIT_SINCE)
-        streams = min(STREAMS_FIRST, self.streams_allowed(key.requester)) if follows_limit else STREAMS_FIRST
+        size = key.ref.size
+        streams = min(STREAMS_FIRST, self.streams_allowed(key.requester))
         # The spans in flight cover a bounded part of the blob, and each fills one piece at a time.
         buffer_bytes = min(size, PIECE_BYTES + min(size // SLOWEST_STREAM_FACTOR, streams * PIECE_BYTES))
         transfer = self._transfers[key] = _QueuedTransfer(key, streams, buffer_bytes * key.is_upload, size)

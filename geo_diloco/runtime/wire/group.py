@@ -15,15 +15,13 @@ from typing import Annotated, Self
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationError
 
 from geo_diloco.errors import InviteError, RemoteProtocolError
-from geo_diloco.manifest import PeerId
+from geo_diloco.manifest import WIRE_VERSION, PeerId
 from geo_diloco.runtime.wire.identity import Identity, is_peer_id, verify
 from geo_diloco.runtime.wire.invite import CONTACTS_MAX, GROUP_FIELD, LENGTH_MAX, decode_fields, encode_fields
 from geo_diloco.runtime.wire.urls import is_address
 
 CHECK_IN_PATH = "/v1/group"
 MESSAGE_BYTES_MAX = 64 << 10
-FORMAT = 1
-"""A member skips a run whose announcement needs a later format."""
 GROUP_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,39}")
 DETAIL_CHARACTERS_MAX = 400
 BASES_MAX = 512
@@ -186,7 +184,10 @@ class CheckIn(_GroupMessage):
 class Announcement(_GroupMessage):
     stage: _Word
     """A `GroupStage`, unless the owner has a newer release."""
-    needs_format: int = FORMAT
+    needs_format: int = WIRE_VERSION
+    """A member with a lower wire version skips the run."""
+    release: _Label = ""
+    """The owner's `user_agent`."""
     run: _Run = ""
     title: _Label = ""
     invite: _Invite = ""
@@ -196,7 +197,7 @@ class Announcement(_GroupMessage):
     is_trusted: bool = False
     standby_invite: _Invite = ""
     relay: _Invite = ""
-    """One of `relays` that works, for a member with 0.13.0."""
+    """One of `relays` that works."""
     relays: _Invite = ""
     """The group's relays with their secrets, as in the setting `relay`. Only a trusted member gets them."""
     contacts: _Contacts = []

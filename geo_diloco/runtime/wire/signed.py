@@ -1,9 +1,12 @@
 """Serialize, sign, verify and parse entries, snapshots and messages.
 
 Digests and signatures cover `Signed.body` as received, never a re-encoding. The signed bytes start with their purpose,
-so an envelope can't pass for an entry. Sizes are checked before parsing. Unknown keys, wrong types, numbers out of
-range, NaN, control characters and malformed ids raise RemoteProtocolError. Writing applies the same rules and raises
+so an envelope can't pass for an entry. Sizes are checked before parsing. Wrong types, numbers out of range, NaN,
+control characters and malformed ids raise RemoteProtocolError. Writing applies the same rules and raises
 LocalProtocolError, so the chain never gets an entry that other peers must reject.
+
+A message may have unknown keys, so that a release can add one without a new wire version. Whatever is stored or obeyed
+as a whole may not: entries, votes, snapshots, bases and orders.
 """
 
 from __future__ import annotations
@@ -21,6 +24,7 @@ from typing import Annotated, Any, Literal, NewType, cast
 
 from blake3 import blake3
 from pydantic import Field, TypeAdapter, ValidationError
+from pydantic.config import ExtraValues
 from pydantic_core import PydanticSerializationError
 
 from geo_diloco.common.wording import with_text
@@ -162,7 +166,7 @@ def open_snapshot(signed: Signed) -> Snapshot:
 
 
 def seal_base(base: ChainBase, identity: Identity) -> Signed:
-    """Sign a base without its former contributors, as every release can read it. `seal_former` signs those."""
+    """Sign a base without its former contributors. `seal_former` signs those."""
     return _seal(_BASE, dataclasses.replace(base, former=""), identity, "base")
 
 
@@ -214,7 +218,9 @@ def seal_envelope(envelope: Envelope, identity: Identity) -> str:
 def open_envelope(text: str | bytes | Signed) -> Envelope:
     """Verify the sender's signature and parse an envelope. `ControlLink` checks run, receiver, nonce and number."""
     signed = text if isinstance(text, Signed) else Signed.from_line(text)
-    envelope = _open(_ENVELOPE, signed, "envelope")
+    envelope = _open(_ENVELOPE, signed, "envelope", extra="ignore")
+    if isinstance(envelope.message, Vote):  # its text goes into an `open` entry
+        _parse(_ENVELOPE, signed.body, what="vote", peer=signed.signer)
     if envelope.sender != signed.signer:
         raise RemoteProtocolError("envelope signed by another peer than its sender", peer=signed.signer)
     return envelope
@@ -332,7 +338,7 @@ def _fields_to_search(kind: Any) -> tuple[dataclasses.Field[Any], ...]:
     return tuple(each for each in specs if is_omitted(each, each.default) or contains(hints[each.name]))
 
 
-def _open[T](adapter: TypeAdapter[T], signed: Signed, purpose: Purpose) -> T:
+def _open[T](adapter: TypeAdapter[T], signed: Signed, purpose: Purpose, *, extra: ExtraValues = "forbid") -> T:
     if signed.purpose != purpose:
         raise RemoteProtocolError(f"expected a signed {purpose}, got a signed {signed.purpose}", peer=signed.signer)
     if len(signed.body) > _BYTES_MAX[purpose]:
@@ -342,7 +348,7 @@ def _open[T](adapter: TypeAdapter[T], signed: Signed, purpose: Purpose) -> T:
         raise RemoteProtocolError(f"the {purpose} exceeds {_BYTES_MAX[purpose]} bytes", peer=signed.signer)
     if not verify(signed.signer, _signed_bytes(purpose, body), signed.signature):
         raise RemoteProtocolError(f"the {purpose}'s signature is invalid", peer=signed.signer)
-    value = _parse(adapter, signed.body, what=purpose, peer=signed.signer)
+    value = _parse(adapter, signed.body, what=purpose, peer=signed.signer, extra=extra)
     try:
         _check(value)
     except _BadValue as exc:
@@ -350,9 +356,9 @@ def _open[T](adapter: TypeAdapter[T], signed: Signed, purpose: Purpose) -> T:
     return value
 
 
-def _parse[T](adapter: TypeAdapter[T], text: str | bytes, *, what: str, peer: str) -> T:
+def _parse[T](adapter: TypeAdapter[T], text: str | bytes, *, what: str, peer: str, extra: ExtraValues = "forbid") -> T:
     try:
-        return adapter.validate_json(text, strict=True, extra="forbid")
+        return adapter.validate_json(text, strict=True, extra=extra)
     except ValidationError as exc:
         first = exc.errors(include_url=False, include_context=False, include_input=False)[0]
         place = ".".join(str(part)[:40] for part in first["loc"][:6])

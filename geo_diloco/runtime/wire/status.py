@@ -461,14 +461,6 @@ class RefusedInfo(_StatusModel):
     age_s: float = 0.0
 
 
-class OlderPeerInfo(_StatusModel):
-    """A peer that was admitted although its release is older than the reporting peer's."""
-
-    peer: str = ""
-    version: str = ""
-    connected: bool = False
-
-
 class SourceLoss(_StatusModel):
     """The newest held-out loss on one source of a mixture."""
 
@@ -584,7 +576,7 @@ class RunStatus(_StatusModel):
     connected: bool | None = None  # whether this peer is the syncer or connected to it
     version: str = ""  # of this peer's software; empty before 0.2.0
     refused: list[RefusedInfo] = []  # within the last hour
-    older_peers: list[OlderPeerInfo] | None = None  # since this process started; None before 0.6.0
+    older_peers: list[dict[str, str | bool]] | None = None  # always empty
     # Set only by a learner or follower, about itself:
     step: int | None = None
     tokens: int | None = None

@@ -38,7 +38,6 @@ from geo_diloco.protocol.reasons import Why
 from geo_diloco.runtime.net.client import fetch_status
 from geo_diloco.runtime.wire.signed import seal_amendment
 from geo_diloco.runtime.wire.status import RuleInfo, RunStatus
-from geo_diloco.tools.admin.ejection import declined_error, ejection_warning, refuse_unasked
 from geo_diloco.tools.admin.locate import LocatedPeer
 from geo_diloco.tools.admin.owner import (
     ANSWER_S,
@@ -67,7 +66,7 @@ def amend(
     contacts: Sequence[str] = (),
     wait: bool = True,
     limit_s: float | None = None,
-    confirm: Callable[[str], bool] = refuse_unasked,
+    confirm: Callable[[str], bool] | None = None,
 ) -> dict[str, Any]:
     """Change settings of a running run, such as its stop rule, batch or mixture.
 
@@ -78,21 +77,20 @@ def amend(
         contacts: Addresses of peers, as `HOST:PORT`, to try if no bootstrap answers.
         wait: Whether to wait until a majority of the electors has stored the amendment.
         limit_s: How long to search for the syncer, in seconds. The default is two leases, and at least 30.
-        confirm: Called with a warning if the amendment would eject connected peers whose release can't read it. The
-            amendment is sent only if it returns True. By default, such an amendment is refused.
+        confirm: Never called, since an amendment needs no confirmation.
 
     Returns:
         A dict with the amendment's `number`, the names of the changed settings (`given`), the `rules` now in force
         (None without `wait`), and `warnings` about effects that may be unintended.
 
     Raises:
-        ConfigError: A setting can't be amended, the key is not the owner's, the run is finished, or `confirm` declined.
+        ConfigError: A setting can't be amended, the key is not the owner's, or the run is finished.
         ManifestError: A value is not allowed for this run.
         ResourceError: A server has no room for the snapshots that `keep_every` or `keep_at` asks for.
         InviteError: `where` is neither a folder nor a valid invite.
         RunDirError: The folder has no readable invite.
         DirectoryError: No syncer was found within `limit_s`.
-        RefusedError: Another amendment took effect instead, the run finished first, or the server must upgrade.
+        RefusedError: Another amendment took effect instead, or the run finished first.
         TransferError: The amendment was not delivered or not confirmed in time. It may still take effect.
     """
     run = load_owned_run(where, key, contacts)
@@ -105,7 +103,7 @@ def amend(
             raise _finished_error(run, status, settings)
         return parse_proposal(settings, status.rules, manifest, run.folder)
 
-    return send_amendment(run, propose, wait=wait, limit_s=limit_s, confirm=confirm)
+    return send_amendment(run, propose, wait=wait, limit_s=limit_s)
 
 
 class Proposal(NamedTuple):
@@ -119,25 +117,12 @@ Propose = Callable[[RunStatus, RunManifest], Proposal]
 """Chooses an amendment for the syncer's status."""
 
 
-class _WouldEject(Exception):
-    """Ends the first attempt, because the syncer and the amendment's number may change while the owner decides."""
-
-
-def send_amendment(
-    run: OwnedRun, propose: Propose, *, wait: bool, limit_s: float | None, confirm: Callable[[str], bool]
-) -> dict[str, Any]:
+def send_amendment(run: OwnedRun, propose: Propose, *, wait: bool, limit_s: float | None) -> dict[str, Any]:
     """Do what `amend` does, with the changes that `propose` returns."""
-    try:
-        return asyncio.run(_send(run, propose, wait=wait, limit_s=limit_s, may_eject=False))
-    except _WouldEject as warning:
-        if not confirm(str(warning)):
-            raise declined_error() from None
-    return asyncio.run(_send(run, propose, wait=wait, limit_s=limit_s, may_eject=True))
+    return asyncio.run(_send(run, propose, wait=wait, limit_s=limit_s))
 
 
-async def _send(
-    run: OwnedRun, propose: Propose, *, wait: bool, limit_s: float | None, may_eject: bool
-) -> dict[str, Any]:
+async def _send(run: OwnedRun, propose: Propose, *, wait: bool, limit_s: float | None) -> dict[str, Any]:
     async with open_finder(run) as finder:
         syncer = await wait_syncer(finder, limit_s=limit_s)
         finder.check_owner(run.identity)
@@ -145,9 +130,6 @@ async def _send(
         changes, cautions, needs_room = propose(status, finder.manifest)
         if needs_room:
             cautions = [*cautions, *await check_room(finder, status, changes)]
-        ejection = ejection_warning(finder.manifest, status, changes)
-        if ejection and not may_eject:
-            raise _WouldEject(ejection)
         order = _next_order(run, status, changes)
         signed = seal_amendment(order, run.identity)
         try:
@@ -157,8 +139,6 @@ async def _send(
                 raise
         rules = await _wait_durable(finder, run, order, signed, status.seq) if wait else None
     warnings = [*cautions, *_warnings(changes, status)]
-    if ejection:
-        warnings.append(ejection)
     return {"number": order.number, "given": list(changes.given()), "rules": rules, "warnings": warnings}
 
 
@@ -226,12 +206,7 @@ def parse_proposal(
     values = {name: _parse_value(name, text, rules) for name, text in texts.items() if name != "exclude"}
     if manifest.script is not None and "learning_rate" in values:
         raise ConfigError(f"--set learning_rate: {text_of(Why.SCRIPT_SETS_RATE())}")
-    if unknown := sorted(texts.keys() - rules.keys()):
-        raise ConfigError(
-            f"--set {unknown[0]}: the run's syncer has a release that can't amend it",
-            remedy=f"the syncer must upgrade to {AMENDABLE[unknown[0]].since} or newer; then repeat the command",
-        )
-    keys = [name for name in SETTINGS if name not in ("weights", "exclude") and name in rules]
+    keys = [name for name in SETTINGS if name not in ("weights", "exclude")]
     in_force = {name: _parse_value(name, _format_value(rules[name].value), rules) for name in keys}
     known = {name: values.get(name, in_force[name]) for name in keys}
     sections = {section: {name: known[name] for name in names if name in known} for section, names in SECTIONS.items()}

@@ -11,15 +11,15 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, NoReturn
 
 from geo_diloco import system
 from geo_diloco.common.wording import text_of
-from geo_diloco.errors import ConfigError, RefusedError, RunDirError
+from geo_diloco.errors import ConfigError, RunDirError
 from geo_diloco.manifest import RunManifest, RunRules, StopSpec
 from geo_diloco.node.control.commands import send_command
 from geo_diloco.node.folder.extension import Extension, write_extension
-from geo_diloco.node.folder.finished import last_status, whole_ledger
+from geo_diloco.node.folder.finished import whole_ledger
 from geo_diloco.node.folder.rundir import RunDir, disk_failures, hold, is_held, read_manifest, wait_until_free
 from geo_diloco.protocol.amendments import (
     SECTIONS,
@@ -34,10 +34,8 @@ from geo_diloco.protocol.amendments import (
 from geo_diloco.protocol.chain.ledger import Ledger
 from geo_diloco.runtime.storage.archive import SnapshotArchive
 from geo_diloco.runtime.storage.chain import read_log, winning_chain
-from geo_diloco.runtime.wire.status import RunStatus, rule_infos
+from geo_diloco.runtime.wire.status import rule_infos
 from geo_diloco.tools.admin.amend import Proposal, parse_proposal
-from geo_diloco.tools.admin.ejection import declined_error, ejection_warning, refuse_unasked
-from geo_diloco.tools.admin.owner import running_status
 
 LEAVE_S = 600.0
 
@@ -47,6 +45,14 @@ class _Plan(NamedTuple):
     stop: StopSpec
     warnings: Sequence[str]
     ledger: Ledger
+
+
+def refuse_unasked(warning: str) -> NoReturn:
+    """Stand in for the `confirm` of a caller that gave none."""
+    raise ConfigError(
+        f"{warning}. Nobody could be asked, so nothing was changed",
+        remedy="to accept that, pass `confirm=lambda warning: True`",
+    )
 
 
 def extend(
@@ -62,9 +68,8 @@ def extend(
         settings: The changes, each as `NAME=VALUE`, as for `amend`. At least one must raise `tokens`, `minutes` or
             `commits`. Limits are totals since the start of the run. If the manifest has no stop rule, they may be left
             out, and the run then has no limit again.
-        confirm: Called with a warning if peers of the run have a release that can't follow an extension, or if the
-            folder lacks the snapshot from before a cooldown. The run is extended only if it returns True. By default
-            such an extension is refused.
+        confirm: Called with a warning, such as that the folder lacks the snapshot from before a cooldown. The run is
+            extended only if it returns True. By default such an extension is refused.
 
     Returns:
         The new stop rule.
@@ -85,9 +90,6 @@ def extend(
             f"model: geo-diloco init --from {quoted} --data FILE"
         )
     plan = _plan(folder, manifest, settings)  # validate before stopping the founder
-    ejection = ejection_warning(manifest, _founder_status(folder, manifest), plan.extension.changes)
-    if ejection and not confirm(ejection):
-        raise declined_error()
     if not all(map(confirm, plan.warnings)):
         raise ConfigError("nothing was changed")
     if is_held(folder.root):
@@ -103,14 +105,6 @@ def extend(
     finally:
         held.release()
     return plan.stop
-
-
-def _founder_status(folder: RunDir, manifest: RunManifest) -> RunStatus:
-    """Return the founder's current status, or else the one that it wrote when it left."""
-    with suppress(RefusedError):  # a founder that is too old to be asked; `hold` reports that it still runs
-        if status := running_status(folder, manifest.run_id()):
-            return status
-    return last_status(folder)
 
 
 def _plan(folder: RunDir, manifest: RunManifest, settings: Sequence[str]) -> _Plan:

@@ -5,16 +5,15 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable, Sequence
-from functools import cache, partial
+from functools import partial
 from pathlib import Path
 
 from geo_diloco.errors import ConfigError, ResourceError, SlowError, TransferError
 from geo_diloco.manifest import RunManifest
 from geo_diloco.node.search import POLL_S
-from geo_diloco.protocol.amendments import AMENDABLE, Changes
+from geo_diloco.protocol.amendments import Changes
 from geo_diloco.runtime.wire.status import RunStatus
 from geo_diloco.tools.admin.amend import DURABLE_S, Proposal, Propose, recorded_end, send_amendment
-from geo_diloco.tools.admin.ejection import refuse_unasked
 from geo_diloco.tools.admin.owner import OwnedRun, load_owned_run, open_finder
 from geo_diloco.tools.admin.snapshots import unused_mark, wait_kept_anywhere
 
@@ -34,7 +33,6 @@ def finish(
     contacts: Sequence[str] = (),
     wait: bool = False,
     cooldown: int = 0,
-    confirm: Callable[[str], bool] = refuse_unasked,
 ) -> str:
     """End a run with its closing round, and describe the outcome. The arguments and errors are those of `amend`.
 
@@ -45,7 +43,7 @@ def finish(
     try:
         if recorded_end(run):
             raise _AlreadyFinished
-        send = partial(send_amendment, run, wait=True, limit_s=None, confirm=cache(confirm))
+        send = partial(send_amendment, run, wait=True, limit_s=None)
         mark = _keep_before_cooldown(run, send) if cooldown else 0
         done = send(partial(_propose_end, cooldown, mark))
     except _AlreadyFinished:
@@ -115,11 +113,6 @@ def _check_can_cool(status: RunStatus, manifest: RunManifest) -> None:
         raise ConfigError(
             "--cooldown: in lockstep or in a script run, the learning rate can't be cooled down",
             remedy="leave it out to end the run now",
-        )
-    if "cooldown_from" not in status.rules:
-        raise ConfigError(
-            "--cooldown: the run's syncer has a release without cooldowns",
-            remedy=f"the syncer must upgrade to {AMENDABLE['cooldown_from'].since} or newer; then repeat the command",
         )
     if status.progress >= 1:
         raise ConfigError(

@@ -11,13 +11,13 @@ from geo_diloco.manifest import PeerId, RunManifest
 from geo_diloco.node.addresses.settings import read_ports
 from geo_diloco.node.folder.credentials import folder_principal
 from geo_diloco.node.folder.rundir import RunDir, is_held, read_manifest, serving_folder
-from geo_diloco.runtime.net.client import NoTlsError, Session, fetch_status, plain_errors, plain_text, post_order
+from geo_diloco.runtime.net.client import Session, fetch_status, plain_errors, plain_text, post_order
 from geo_diloco.runtime.net.signing import signed_session
 from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.signed import Order, seal_order
 from geo_diloco.runtime.wire.status import RunStatus
 from geo_diloco.runtime.wire.urls import address_from_url
-from geo_diloco.tools.admin.owner import lease_scaled, outdated_server_error
+from geo_diloco.tools.admin.owner import lease_scaled
 
 POLL_S = 0.2
 STEP_DOWN_S = 60.0
@@ -39,7 +39,7 @@ def hand_over(run_dir: Path, *, to: str = "", limit_s: float | None = None) -> s
     Raises:
         RunDirError: The folder is not a founder's or standby's, or its peer is not running.
         ConfigError: The peer is not the syncer, no standby is online, or `to` does not match exactly one standby.
-        RefusedError: The peer's release is too old to take orders from this one.
+        RefusedError: The peer has another wire version.
         TransferError: A request failed, or the peer is still the syncer after `limit_s`.
     """
     folder = serving_folder(run_dir)
@@ -88,8 +88,6 @@ async def _hand_over(
 def _unreachable_error(root: Path, failure: TransferError) -> GeoDilocoError:
     if not is_held(root):
         return RunDirError(f"the peer of {root} is not running, so it has nothing to hand over: {plain_text(failure)}")
-    if isinstance(failure, NoTlsError):
-        return outdated_server_error(root)
     return RunDirError(
         f"the peer of {root} is running, but does not answer: {plain_text(failure)}",
         remedy="it may be starting or busy, so repeat the command once `geo-diloco status` shows it",

@@ -12,13 +12,14 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
 from typing import Any, Literal
 
+from geo_diloco.common.retry import at_most
 from geo_diloco.config import checked_contacts, manifest_from_bytes
 from geo_diloco.errors import (
     ConfigError,
@@ -35,13 +36,12 @@ from geo_diloco.node.addresses.settings import read_ports
 from geo_diloco.node.folder.credentials import folder_principal
 from geo_diloco.node.folder.rundir import RunDir, is_held, serving_folder
 from geo_diloco.node.search import POLL_S, fetch_authority, known_contacts, likely_urls
-from geo_diloco.protocol.amendments import AMENDABLE, FIRST_VERSION
+from geo_diloco.protocol.amendments import AMENDABLE
 from geo_diloco.protocol.ballots import Rank
 from geo_diloco.protocol.chain.tail import TAIL_MAX
 from geo_diloco.runtime.discovery.contacts import Contacts
 from geo_diloco.runtime.net.access import AccessControl
 from geo_diloco.runtime.net.client import (
-    NoTlsError,
     Session,
     TransferRefused,
     fetch_entries,
@@ -49,14 +49,13 @@ from geo_diloco.runtime.net.client import (
     plain_text,
     post_order,
 )
-from geo_diloco.runtime.net.control import check_peer_at, connect_control
+from geo_diloco.runtime.net.control import check_peer_at, check_wire_version, connect_control
 from geo_diloco.runtime.net.signing import signed_session
 from geo_diloco.runtime.storage.policy import PolicyStore
 from geo_diloco.runtime.wire.authorization import Principal
 from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.invite import Invite, parse_folder_or_invite
 from geo_diloco.runtime.wire.proof import Authority, belongs_in_proof, check_entry
-from geo_diloco.runtime.wire.releases import RELEASE_WITHOUT_TLS
 from geo_diloco.runtime.wire.signed import INTEGER_MAX, Order, Signed, open_entry, seal_order
 from geo_diloco.runtime.wire.status import ElectionInfo, RunStatus
 from geo_diloco.runtime.wire.urls import address_from_url, url_from_address
@@ -73,7 +72,6 @@ DIRECTORY_S = 2.0
 SLOW_FACTOR = 6
 """How much longer each request may take after a search in which requests timed out."""
 Wish = Literal["amend", "reform", "hand_over", "rollback"]
-_RULES_OF_EVERY_RELEASE = {name for name, setting in AMENDABLE.items() if setting.since == FIRST_VERSION}
 
 
 class KeyNotProven(TransferError):
@@ -85,17 +83,8 @@ def lease_scaled(seconds: float, manifest: RunManifest) -> float:
     return seconds * max(1.0, manifest.election.lease_seconds / ElectionSpec().lease_seconds)
 
 
-def outdated_server_error(folder: Path) -> RefusedError:
-    """Return the error for a running peer whose release can't be reached by this one."""
-    return RefusedError(
-        f"the peer in {folder} runs {RELEASE_WITHOUT_TLS}, which takes no orders from this release",
-        remedy="the server must upgrade: stop it with Ctrl-C, start it again with this release, and repeat the "
-        "command. Its other peers must then upgrade too",
-    )
-
-
 def running_status(folder: RunDir, run: RunId) -> RunStatus | None:
-    """Return the status of the folder's peer, or None if it does not run or answer. Raises RefusedError if too old."""
+    """Return the status of the folder's peer, or None if it does not run or answer."""
 
     async def fetch(url: str) -> RunStatus:
         async with signed_session(folder_principal(folder, run)) as session:
@@ -106,8 +95,6 @@ def running_status(folder: RunDir, run: RunId) -> RunStatus | None:
         return None
     try:
         return asyncio.run(fetch(url))
-    except NoTlsError as exc:
-        raise outdated_server_error(folder.root) from exc
     except TransferError, RemoteProtocolError:
         return None
 
@@ -254,8 +241,6 @@ class VerifyingFinder(PeerFinder):
         """The expiry and the result of each checked claim."""
         self._has_timed_out = False
         self._is_slow = False
-        self._is_local_without_tls = False
-        self._why_no_tls = ""
         self.has_heard_founder = False
         """Whether a status came from the founder, even one that was then rejected."""
 
@@ -290,24 +275,13 @@ class VerifyingFinder(PeerFinder):
 
     @property
     def why_nobody(self) -> str:
-        """Why the search found no syncer. A refusal or an incompatible release explains more than the last failure."""
-        return self._refusal or self._why_no_tls or self.why_not
+        """Why the search found no syncer. A refusal explains more than the last failure."""
+        return self._refusal or self.why_not
 
     def _record_failure(self, url: str, error: Exception) -> None:
         super()._record_failure(url, error)
         if isinstance(error, TimeoutError):
             self._has_timed_out = True
-        elif isinstance(error, NoTlsError):
-            self._why_no_tls = "" if self.manifest_bytes else str(error)
-            self._is_local_without_tls |= url == self._run.local_url
-
-    async def first[T](self, accept: Callable[[LocatedPeer], Awaitable[T | None]]) -> T | None:
-        """Query all addresses. Raises RefusedError if the folder's own peer is too old to be reached."""
-        found = await super().first(accept)
-        folder = self._run.folder
-        if self._is_local_without_tls and folder is not None and is_held(folder):
-            raise outdated_server_error(folder)
-        return found
 
     async def answers(self) -> list[LocatedPeer]:
         """Return the answering peers that may serve, so that a reform makes no learner or revoked peer a syncer."""
@@ -339,7 +313,6 @@ class VerifyingFinder(PeerFinder):
             _ = self.manifest
         except ManifestError as exc:
             raise RefusedError(str(exc)) from exc
-        self._why_no_tls = ""
         self.has_heard_founder |= raw.get("peer") == self.manifest.founder
         return _checked_status(raw, url)
 
@@ -383,7 +356,7 @@ def _checked_status(raw: Mapping[str, Any], url: str) -> RunStatus:
         "term": _in_range(status.term),
         "lineage": _in_range(status.lineage),
         "branch": raw.get("branch") == "" or _is_id(status.branch),
-        "rules": status.rules.keys() >= _RULES_OF_EVERY_RELEASE,
+        "rules": status.rules.keys() >= AMENDABLE.keys(),
         "amended": "amended" in raw and _in_range(*(each.number for each in status.amended)),
         "election": status.election is None or _is_valid(status.election),
     }
@@ -413,9 +386,15 @@ def _in_range(*values: int) -> bool:
 
 @asynccontextmanager
 async def open_finder(run: OwnedRun, *, uses_dht: bool = True) -> AsyncIterator[VerifyingFinder]:
-    """Open a session signed by the owner, and yield a finder that searches in the background."""
+    """Open a session signed by the owner, and yield a finder that searches in the background.
+
+    Raises WireMismatch if the folder's own peer runs with another wire version, as it may after an upgrade.
+    """
     trusted = [run.local_url, *map(url_from_address, run.invite.contacts)]
     async with signed_session(Principal.of_invite(run.invite, run.identity), trusted) as session:
+        if run.folder is not None and run.local_url and is_held(run.folder):
+            async with at_most(ANSWER_S):
+                await check_wire_version(session, run.local_url, run.run)
         finder = VerifyingFinder(run, session)
         async with finder.discovering(run.known, after_s=DIRECTORY_S if uses_dht else math.inf):
             yield finder

@@ -17,7 +17,6 @@ from geo_diloco.protocol.metrics import selected_metric, signed
 from geo_diloco.runtime.net.client import TransferRefused
 from geo_diloco.runtime.storage.archive import CANCEL_ROLLBACK, ArchivedSnapshot, SnapshotArchive
 from geo_diloco.runtime.wire.identity import Identity
-from geo_diloco.runtime.wire.releases import FIRST_VERSION, is_before
 from geo_diloco.runtime.wire.status import RunStatus
 from geo_diloco.tools.admin.locate import LocatedPeer
 from geo_diloco.tools.admin.owner import (
@@ -34,8 +33,6 @@ from geo_diloco.tools.admin.stopped import folder_archive
 POLL_S = 0.5
 ANSWER_S = 10.0
 HANDOVER_S = 90.0
-CANCEL_SINCE = "0.2.0"
-KEEPS_REPLACED_SINCE = "0.15.0"
 ORDER_ATTEMPTS = 3
 """How often to order a rollback, because a better snapshot may replace the best one before the syncer has read it."""
 
@@ -68,8 +65,8 @@ def rollback(
         RunDirError: The folder has no snapshots, or its peer does not answer.
         DirectoryError: No syncer was found.
         SlowError: The folder's peer did not become the syncer in time.
-        RefusedError: The syncer refused the rollback, has no room for the current weights, must upgrade, or was
-            replaced before completing it.
+        RefusedError: The syncer refused the rollback, has no room for the current weights, or was replaced before
+            completing it.
     """
     folder = serving_folder(Path(run_dir))
     manifest = read_manifest(folder)
@@ -78,7 +75,6 @@ def rollback(
     try:
         record = None if cancel else folder_archive(folder).find(snapshot)
     except RunDirError as exc:
-        running_status(folder, manifest.run_id())  # raises if the peer's release is too old to keep snapshots
         raise RunDirError(f"{exc}. To end an interrupted rollback without a snapshot, add --cancel") from exc
     run = load_owned_run(str(run_dir), key)
     if run.identity.peer_id != manifest.founder:
@@ -92,9 +88,10 @@ def rollback(
     name = _describe(record, manifest.script)
     if not str(snapshot).strip().isdecimal():
         name += ", or to a better one that is saved before you answer"
+    fate = "The current weights are first kept as a snapshot, if they are finite."
     pause = "Merging pauses while the standbys and learners download that model."
     status = _live_status(folder, run, record)
-    plan = f"{_position(status)}The model goes back to {name}. {_fate_of_current(status)} {pause}"
+    plan = f"{_position(status)}The model goes back to {name}. {fate} {pause}"
     if not confirm(plan + _files_line(status)):
         return "nothing is rolled back"
     kept_before = _kept_numbers(folder)
@@ -113,12 +110,6 @@ def _describe(record: ArchivedSnapshot, script: ScriptSpec | None) -> str:
     if record.loss is None:
         return f"snapshot {record.commit}"
     return f"snapshot {record.commit} ({selected_metric(script) or 'held-out loss'} {signed(script, record.loss):.4f})"
-
-
-def _fate_of_current(status: RunStatus | None) -> str:
-    if status is None or is_before(status.version or FIRST_VERSION, KEEPS_REPLACED_SINCE):
-        return "All training since then is discarded."
-    return "The current weights are first kept as a snapshot, if they are finite."
 
 
 def _live_status(folder: RunDir, run: OwnedRun, record: ArchivedSnapshot) -> RunStatus | None:
@@ -179,13 +170,13 @@ async def _roll_back(run: OwnedRun, peer: PeerId, find: Callable[[], ArchivedSna
 async def _restore(
     finder: VerifyingFinder, syncer: LocatedPeer, run: OwnedRun, find: Callable[[], ArchivedSnapshot]
 ) -> ArchivedSnapshot:
-    """Order the snapshot by its number, because a syncer before 0.6.0 may take discarded weights for the best."""
+    """Order the snapshot by its number, and again if a better one has replaced it meanwhile."""
     for _ in range(ORDER_ATTEMPTS):
         record = find()
         try:
             await _order_rollback(finder, syncer, run, str(record.commit))
             return record
-        except (TransferRefused, RefusedError):
+        except TransferRefused, RefusedError:
             if find().commit == record.commit:
                 raise
     raise RefusedError(
@@ -197,12 +188,6 @@ async def _restore(
 async def _cancel(run: OwnedRun) -> None:
     async with open_finder(run) as finder:
         syncer = await wait_syncer(finder)
-        version = syncer.status.version or FIRST_VERSION
-        if is_before(version, CANCEL_SINCE):
-            raise RefusedError(
-                f"the syncer has geo-diloco {version}, and --cancel needs {CANCEL_SINCE}",
-                remedy="the syncer must upgrade: start it again with this release, and repeat the command",
-            )
         try:
             await _order_rollback(finder, syncer, run, CANCEL_ROLLBACK)
         except TransferRefused as exc:

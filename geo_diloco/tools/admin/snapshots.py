@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -91,7 +90,7 @@ def kept_usage(run_dir: Path) -> KeptInfo | None:
     return None if status is None else status.kept
 
 
-def keep_snapshot(run_dir: Path, *, key: Path | None, confirm: Callable[[str], bool]) -> str:
+def keep_snapshot(run_dir: Path, *, key: Path | None) -> str:
     """Make every server keep the current weights, and describe the outcome. The errors are those of `amend`.
 
     The weights are about to change, so one full server does not stop the others from keeping them.
@@ -119,7 +118,7 @@ def keep_snapshot(run_dir: Path, *, key: Path | None, confirm: Callable[[str], b
     def propose(status: RunStatus, manifest: RunManifest) -> Proposal:
         return parse_proposal([f"keep_at={mark}"], status.rules, manifest, run.folder)._replace(needs_room=False)
 
-    send_amendment(run, propose, wait=True, limit_s=None, confirm=confirm)
+    send_amendment(run, propose, wait=True, limit_s=None)
     outcome = _wait_kept(run, folder, archive, mark)
     return f"{outcome}; there is no room for it on {', '.join(full)}" if full else outcome
 

@@ -31,7 +31,7 @@ def weights(folder, record, to):
 
 
 def keep(folder):
-    return keep_snapshot(folder, key=None, confirm=lambda warning: True)
+    return keep_snapshot(folder, key=None)
 
 
 def test_a_kept_snapshot_outlasts_better_ones_within_the_limit(tmp_path, monkeypatch):

@@ -116,7 +116,7 @@ def test_a_cooldown_begins_only_once_its_snapshot_is_kept(tmp_path, monkeypatch)
     with found(tmp_path) as founder, join(founder.invite, tmp_path / "learner") as peer:
         trainer = Trainer(peer)
         trainer.train(lambda: founder.status()["commits"] >= 2)
-        keep_snapshot(folder, key=None, confirm=lambda warning: True)
+        keep_snapshot(folder, key=None)
         (first,) = kept_in(folder)
         trainer.train(lambda: founder.status()["commits"] >= first.commit + 2)
         with pytest.raises(ResourceError, match=r"the cooldown has not begun.*--delete N"):

@@ -88,9 +88,7 @@ class FakeNode:
         self.calls.append(("hand over", run_dir, to))
         return "handed over"
 
-    def amend(
-        self, run: str, settings: list[str], *, key: Any, contacts: Any, wait: bool, confirm: Any
-    ) -> dict[str, Any]:
+    def amend(self, run: str, settings: list[str], *, key: Any, contacts: Any, wait: bool) -> dict[str, Any]:
         self.calls.append(("amend", run, settings, key, *contacts, wait))
         rules = {"quorum": {"value": 2, "amended_at": 41}, "grace": {"value": False, "amended_at": 41}}
         rules |= {"eta": {"value": 0.7, "amended_at": None}, "minutes": {"value": 90.0, "amended_at": 7}}
@@ -241,7 +239,7 @@ def test_who_can_join_is_told_as_it_is(node: FakeNode) -> None:
     node.info = FounderInfo(http=f"127.0.0.1:31331/{'ab' * 16}")
     assert "join from this machine (the relay's address is loopback" in run("start", "run.toml").stdout
     node.info = FounderInfo(http=f"192.0.2.1:31331/{'ab' * 16}")
-    assert "older releases can't use a relay" in run("start", "run.toml").stdout
+    assert "join from any machine:" in run("start", "run.toml").stdout
     node.info = FounderInfo(http="192.0.2.1:31340")
     assert "join from any machine that reaches this one" in run("start", "run.toml").stdout
     assert "this run is public" not in run("start", "run.toml").stdout
@@ -304,6 +302,10 @@ def test_join_without_training_behind_a_relay_stands_by(node: FakeNode) -> None:
     assert node.calls == [("standby", LOCAL, PeerConfig(relay=relay))]
 
 
+def test_amend_accepts_yes(node: FakeNode, tmp_path: Path) -> None:
+    assert "is in force" in run("amend", str(tmp_path), "--set", "quorum=2", "--yes").stdout
+
+
 def test_amend_says_what_is_in_force_since_when(node: FakeNode) -> None:
     result = run("amend", "a-run", "--set", "quorum=2", "--set", "grace=off", "--key", "k.pem")
     assert node.calls == [("amend", "a-run", ["quorum=2", "grace=off"], Path("k.pem"), True)]
@@ -349,28 +351,17 @@ def test_a_plan_needs_a_terminal_or_the_flag_that_accepts_it(node: FakeNode, mon
         CliRunner().invoke(cli.app, [*words, "a-run"], input=piped, catch_exceptions=False)
 
 
-@pytest.mark.parametrize(
-    ("words", "order"),
-    [
-        (["amend", "--set", "quorum=2"], "geo_diloco.node.amend"),
-        (["extend"], "geo_diloco.node.extend"),
-        (["finish", "--cooldown", "1k"], "geo_diloco.tools.admin.finish.finish"),
-        (["snapshots", "--keep"], "geo_diloco.tools.admin.snapshots.keep_snapshot"),
-    ],
-)
-def test_without_a_terminal_only_yes_accepts_a_warning(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, words: list[str], order: str
-) -> None:
+def test_without_a_terminal_only_yes_accepts_a_warning(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     answers = []
 
     def ask(*_: object, confirm: Any, **__: object) -> None:
-        answers.append(confirm("it ejects a peer"))
+        answers.append(confirm("it lacks a snapshot"))
         raise SystemExit
 
-    monkeypatch.setattr(order, ask)
-    with pytest.raises(ConfigError, match=r"it ejects a peer.*nothing was changed.*with --yes"):
-        run(*words, str(tmp_path))
-    assert "warning: it ejects a peer" in run(*words, str(tmp_path), "--yes").stderr
+    monkeypatch.setattr("geo_diloco.node.extend", ask)
+    with pytest.raises(ConfigError, match=r"it lacks a snapshot.*nothing was changed.*with --yes"):
+        run("extend", str(tmp_path))
+    assert "warning: it lacks a snapshot" in run("extend", str(tmp_path), "--yes").stderr
     assert answers == [True]
 
 

@@ -151,10 +151,3 @@ def test_a_resumed_run_is_credited_once():
     member.credit("second", {"b": 5})
     member.credit("second", {"b": 7, "c": 1})
     assert (member.runs, member.tokens) == (2, 18)
-
-
-def test_the_owner_knows_a_member_whose_release_cannot_vote(host, tmp_path):
-    key = check_in(host.folder.invite(), tmp_path / "ada").member
-    assert not host.members()[key][0].is_outdated
-    host._answer(CheckIn(group="0" * 64, member=key, nonce="0" * 32, proof="0" * 64, name="ada", state="idle"))
-    assert host.members()[key][0].is_outdated

@@ -22,10 +22,20 @@ from geo_diloco.groups import member as member_module
 from geo_diloco.groups import membership as membership_module
 from geo_diloco.groups.consent import check_is_built_in
 from geo_diloco.groups.membership import MemberFolder
-from geo_diloco.manifest import Asset, ChatSpec, DataSpec, LoraSpec, ModelSpec, RunManifest, ScriptSpec, SourceSpec
+from geo_diloco.manifest import (
+    WIRE_VERSION,
+    Asset,
+    ChatSpec,
+    DataSpec,
+    LoraSpec,
+    ModelSpec,
+    RunManifest,
+    ScriptSpec,
+    SourceSpec,
+)
 from geo_diloco.node.folder.bases import BASES_FOLDER, keep_bases, kept_base
 from geo_diloco.node.folder.rundir import RunDir
-from geo_diloco.runtime.wire.group import FORMAT, GroupStage, MemberState
+from geo_diloco.runtime.wire.group import GroupStage, MemberState
 from geo_diloco.serving import program
 from tests.support.scripted_member import INVITE, Bench
 
@@ -87,7 +97,7 @@ def test_a_run_that_cannot_work_is_skipped_and_the_next_is_not(bench, failure):
         (DataError, "its data"),
         (ResourceError, "--max-memory"),
         (DiskShortageError, "--max-disk"),
-        (RefusedError, "newer release"),
+        (RefusedError, "another release"),
         (InviteError, "its learner failed"),
     ],
 )
@@ -119,7 +129,7 @@ def test_a_member_returns_to_a_run_that_is_extended(bench):
 
 
 def test_a_run_of_a_newer_release_is_skipped(bench):
-    assert bench.tell(GroupStage.TRAINING, needs_format=FORMAT + 1) == MemberState.SKIPPED
+    assert bench.tell(GroupStage.TRAINING, needs_format=WIRE_VERSION + 1) == MemberState.SKIPPED
     assert "newer release" in bench.member.report()["detail"]
     assert not bench.learners
 

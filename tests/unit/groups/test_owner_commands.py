@@ -43,9 +43,9 @@ class Lab:
         self.release = stack.close
         stack.enter_context(taking_turns(self.folder.turn, pytest.fail))
 
-    def check_in(self, key, name, *, is_old=False, **report):
+    def check_in(self, key, name, **report):
         fields = {"group": "a" * 64, "nonce": "c" * 32, "proof": admission_proof(self.secret, key), "state": "idle"}
-        fields |= {} if is_old else {"standby": "none", "has_address": True}
+        fields |= {"standby": "none", "has_address": True}
         answer = self.host._answer(CheckIn(member=key, name=name, device="cpu", **fields | report))
         self.host._save()
         return answer
@@ -173,8 +173,6 @@ def test_only_the_latest_departures_are_remembered(lab):
 @pytest.mark.parametrize(
     ("report", "expected"),
     [
-        ({"is_old": True}, "needs a newer geo-diloco, 0.13.0 or later"),
-        ({"is_old": True, "state": "offline"}, "needs a newer geo-diloco, 0.13.0 or later"),
         ({"standby_obstacle": "declines to stand by"}, "declines to stand by"),
         ({"has_address": False}, "must join with --announce or --relay"),
     ],

@@ -21,7 +21,6 @@ from geo_diloco.models.reference import align_reference
 from geo_diloco.node.resources.preflight import learner_layout
 from geo_diloco.numerics.fragments import named_trainable
 from geo_diloco.runtime.storage.assets import AssetStore
-from geo_diloco.runtime.wire.releases import oldest_release
 
 TOKENS = torch.tensor([[5, 6, 7]])
 SIZES = {"vocab_size": 8, "hidden_size": 8, "num_hidden_layers": 1, "num_attention_heads": 2, "intermediate_size": 8}
@@ -56,7 +55,6 @@ def logits(model):
 def test_the_reference_is_the_initial_model_without_the_founders_folder(tmp_path):
     original = save(tmp_path)
     manifest, assets = found(tmp_path, maximize="reward")
-    assert oldest_release(manifest, manifest.rules(), ()) == "0.6.0"
     model = build_model(manifest.model, assets=assets, initialize=True)
     torch.testing.assert_close(logits(model), logits(original))
     model.lm_head.weight.data.zero_()

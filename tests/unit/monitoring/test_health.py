@@ -64,11 +64,6 @@ ONE_FRAGMENT_WAITS = {"waiting": waited(90)["waiting"]}
 RELAY_DOWN = relayed(problem="the relay does not answer")
 
 
-def older(address):
-    older_peers = [{"peer": B, "version": "0.5.0", "connected": True}]
-    return {"older_peers": older_peers, "election": election(standbys=[seat(C, address=address)])}
-
-
 def losses(*values):
     return {"heldout": [(seq, loss, 0.0) for seq, loss in enumerate(values)]}
 
@@ -176,8 +171,6 @@ def status(changes):
         (RELAY_DOWN | learner("away"), "stalled relay_down"),
         (RELAY_DOWN | {"role": "follower", "election": election(role="peer")}, "stalled relay_down"),
         (RELAY_DOWN | {"disk_full": "1 MB left"}, "stalled disk_full relay_down"),
-        (older(f"192.0.2.9:31331/{C[:32]}"), "degraded relay_unsupported"),
-        (older("192.0.2.9:31340"), "healthy"),
         ({"backup": {"pending_s": 9000}}, "degraded backup_overdue"),
         ({"schedule": {"stop_tokens": 10**400}}, "unknown invalid_status"),
     ],

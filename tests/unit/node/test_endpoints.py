@@ -74,7 +74,6 @@ class Site:
 
     def send_need(self, peer):
         link = SimpleNamespace(peer=peer, is_closing=False, rights=Rights(peer=peer, role="learner"))
-        link.release = None
         link.send_sealed = lambda seal: None
         self.links._add(link, seeking=False)
         self.do(Send(peer, "", 1, Need(points=())))

@@ -9,7 +9,6 @@ from geo_diloco.config import manifest_from_toml
 from geo_diloco.config.manifests import manifest_from_bytes
 from geo_diloco.protocol.chain.plausibility import count
 from geo_diloco.protocol.plan import PLANNED_CODEC, FleetPlan, planned_batch_size, rules_with_plan
-from geo_diloco.runtime.wire.releases import oldest_release
 
 TEXT = """
 model = { factory = "a:b" }
@@ -65,12 +64,11 @@ def test_a_plan_out_of_range_is_limited(given, used):
     assert planned_batch_size(rules, plan, "peer") == used and rules.sync.interval_steps == 1
 
 
-def test_only_an_adaptive_manifest_has_a_new_stored_form_and_needs_a_new_release():
+def test_only_an_adaptive_manifest_has_a_new_stored_form():
     manifest = replace(manifest_from_toml(TEXT), founder="a" * 64, nonce="b" * 32)
     fixed = replace(manifest, adaptive=None)
     assert manifest_from_bytes(manifest.canonical_bytes()) == manifest
     assert b"adaptive" not in fixed.canonical_bytes()
-    assert [oldest_release(each, each.rules(), ()) for each in (manifest, fixed)] == ["0.6.0", "0.1.0"]
 
 
 def test_planned_batches_weigh_by_their_tokens():

@@ -98,7 +98,7 @@ def test_the_holders_in_a_record_of_0_13_0_are_known():
     ],
 )
 def test_the_owner_learns_why_a_trusted_member_cannot_take_over(seen, has_relay, expected):
-    why = crew_of(has_relay=has_relay).why_no_standby(ADA, seen)
+    why = crew_of(has_relay=has_relay).why_no_standby(seen)
     assert why.startswith(expected)
     assert bool(why) == bool(expected)
 

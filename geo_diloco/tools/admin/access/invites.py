@@ -19,10 +19,8 @@ from geo_diloco.protocol.access import KEPT_MAX, AccessPolicy, AccessRole
 from geo_diloco.protocol.ballots import majority
 from geo_diloco.runtime.storage.people import HiddenStore
 from geo_diloco.runtime.wire.credentials import INVITE_MACHINES_MAX, NAME_CHARACTERS_MAX, ROLES, issue_grant, token_key
-from geo_diloco.runtime.wire.releases import FIRST_VERSION, MADE_PRIVATE, is_before
 from geo_diloco.tools.admin.access.folder import OwnerFolder, owner_folder
 from geo_diloco.tools.admin.access.publisher import PolicyPublisher, publishing
-from geo_diloco.tools.admin.ejection import loses_majority
 
 
 def create_invite(
@@ -44,8 +42,6 @@ def create_invite(
         raise ConfigError(f"--machines limits only learners; leave it out with --role {role}")
     with owner_folder(run_dir, contacts) as owner:
         name = _checked_name(owner, name, role)
-        if machines:
-            asyncio.run(_check_servers_count_machines(owner))
         notes = [] if owner.policy.token_key else asyncio.run(_enable(owner, tls=False, roles=True))["notes"]
         run, generation = owner.run, owner.policy.generation
         secret, grant = issue_grant(
@@ -56,22 +52,6 @@ def create_invite(
             notes.append("this run is open: anyone who knows its address can train, even without a valid invite")
         invite = replace(owner.template(), secret=secret, grant=grant).to_string()
         return {"invite": invite, **asdict(owner.invites[-1]), "notes": notes}
-
-
-async def _check_servers_count_machines(owner: OwnerFolder) -> None:
-    async with publishing(owner, waits=False) as publisher:
-        _require_current_servers(publisher, "--machines")
-
-
-def _require_current_servers(publisher: PolicyPublisher, flag: str) -> None:
-    """Raise ConfigError if a server that answers has a release that would not enforce the flag."""
-    for server in publisher.servers:
-        if is_before(server.status.version or FIRST_VERSION, MADE_PRIVATE.since):
-            peer = server.status.peer_names.id_of(server.status.peer)
-            raise ConfigError(
-                f"{flag}: the server {peer} has a release that can't enforce it, so nothing was changed",
-                remedy=f"upgrade the founder and the standbys to {MADE_PRIVATE.since} or newer, and repeat the command",
-            )
 
 
 def access(
@@ -108,20 +88,11 @@ def rotate_token(
         return asyncio.run(_rotate(owner, keep_connected=keep_connected, private=private))
 
 
-def _made_private(publisher: PolicyPublisher, policy: AccessPolicy) -> AccessPolicy:
-    """Return the policy that closes an open run. It keeps no peer whose release can't read it."""
+def _made_private(policy: AccessPolicy) -> AccessPolicy:
+    """Return the policy that closes an open run."""
     if not policy.tls:
         raise ConfigError("--private needs TLS, which this run does not require", remedy="run `access --tls` first")
-    _require_current_servers(publisher, "--private")
-    syncer = publisher.syncer
-    listed = (syncer.older_peers or []) if syncer else []
-    older = {each.peer for each in listed if is_before(each.version, MADE_PRIVATE.since)}
-    if syncer is not None and loses_majority(syncer, older):
-        raise ConfigError(
-            f"--private would eject the peers before {MADE_PRIVATE.since}, and the run needs their votes",
-            remedy="upgrade the electors that `geo-diloco status` lists, and repeat the command",
-        )
-    return replace(policy, is_made_private=True, kept=tuple(each for each in policy.kept if each.peer not in older))
+    return replace(policy, is_made_private=True)
 
 
 async def _rotate(owner: OwnerFolder, *, keep_connected: bool, private: bool) -> dict[str, Any]:
@@ -129,7 +100,7 @@ async def _rotate(owner: OwnerFolder, *, keep_connected: bool, private: bool) ->
     async with publishing(owner) as publisher:
         policy = _rotated_policy(publisher, keep_connected=keep_connected)
         if is_closing:
-            policy = _made_private(publisher, policy)
+            policy = _made_private(policy)
         dropped = publisher.rights().keys() - {each.peer for each in policy.kept} - {owner.manifest.founder}
         state = await publisher.publish(policy)
     invite, learner_invite = owner.save()
@@ -137,7 +108,7 @@ async def _rotate(owner: OwnerFolder, *, keep_connected: bool, private: bool) ->
     if owner.is_run_open:
         notes.append("this run is open: anyone who knows its address can still train; --private ends that")
     if is_closing:
-        notes.append(f"this run is now private for good, and needs geo-diloco {MADE_PRIVATE.since} or newer")
+        notes.append("this run is now private for good")
     return publisher.outcome(state, notes) | {
         "invite": invite,
         "learner_invite": learner_invite,

@@ -9,18 +9,16 @@ from pathlib import Path
 from typing import Any
 
 from geo_diloco.common.peer_names import CHOICES_MAX, name_in
-from geo_diloco.errors import ConfigError, DirectoryError, RefusedError
+from geo_diloco.errors import ConfigError, DirectoryError
 from geo_diloco.node.folder.credit import CreditBook, folder_credit
 from geo_diloco.node.folder.finished import folder_ledger
 from geo_diloco.node.search import all_answers, try_peer
 from geo_diloco.runtime.net.client import exchange_people, fetch_people
 from geo_diloco.runtime.wire.credit import HIDDEN_MAX, HiddenNames, PeopleExchange, clean_name
-from geo_diloco.runtime.wire.releases import is_before
 from geo_diloco.tools.admin.access.folder import owner_folder
 from geo_diloco.tools.admin.access.publisher import PolicyPublisher, publishing
 
 ANSWER_S = 60.0
-HIDING_SINCE = "0.15.0"
 
 
 def set_hidden(run_dir: Path, who: str, *, is_hidden: bool, contacts: Sequence[str] = ()) -> dict[str, Any]:
@@ -30,7 +28,6 @@ def set_hidden(run_dir: Path, who: str, *, is_hidden: bool, contacts: Sequence[s
         book = folder_credit(owner.folder, owner.manifest, ledger)
         is_finished = ledger.finished is not None
         async with publishing(owner, waits=not is_finished) as publisher:
-            _check_releases(publisher)
             await _exchange(publisher, book)
             person = await _resolve(publisher, book, who, is_hidden=is_hidden)
             ids = book.hidden.ids | {person} if is_hidden else book.hidden.ids - {person}
@@ -50,15 +47,6 @@ def set_hidden(run_dir: Path, who: str, *, is_hidden: bool, contacts: Sequence[s
     with owner_folder(run_dir, contacts) as owner:
         ledger = folder_ledger(owner.run.run, owner.folder)
         return asyncio.run(change())
-
-
-def _check_releases(publisher: PolicyPublisher) -> None:
-    for status in (each.status for each in publisher.servers):
-        if is_before(status.version, HIDING_SINCE):
-            raise RefusedError(
-                f"the server {status.peer_names.id_of(status.peer)} is older than {HIDING_SINCE}, which hides names",
-                remedy="upgrade geo-diloco there and restart it",
-            )
 
 
 async def _exchange(publisher: PolicyPublisher, book: CreditBook) -> bool:

@@ -15,8 +15,7 @@ from geo_diloco.data.sources.advice import DataAdvice
 from geo_diloco.data.sources.guessing.suggestions import message_rows
 from geo_diloco.data.sources.rows import logs
 from geo_diloco.errors import DataError
-from geo_diloco.manifest import ChatSpec, DataSpec, RowSpec, RunManifest
-from geo_diloco.runtime.wire.releases import oldest_release
+from geo_diloco.manifest import ChatSpec, DataSpec, RowSpec
 from tests.support.corpora import arrow, find, jsonl, parquet, table, workbook, write, zipped
 from tests.support.rows import conversations_of, records_of
 
@@ -192,18 +191,11 @@ def test_slack_gives_its_threads_despite_quiet_days(tmp_path, name):
     ]
 
 
-def test_older_runs_keep_their_text_and_only_an_app_s_log_needs_newer_peers(tmp_path):
+def test_older_runs_keep_their_text(tmp_path):
     text = IOS.replace("@", "[1/2/26, 9:05:09] ")
     write(tmp_path, SLACK | {"a.txt": text.encode(), "a.csv": b"chat,user,text\n1,U1,Hi?\n1,U2,Hi.\n"})
     assert records_of(find(tmp_path / "a.txt", rows=(log("sender=Lee"),))) == [text]
     assert b"&amp;" in records_of(find(tmp_path / "test/2026-01-01.json", rows=(log("user=U2"),)))[0]
-    for name, condition, oldest in (
-        ("a.csv", "user=U2", "0.12.0"),
-        ("test", "user=U2", "0.13.0"),
-        ("a.txt", "sender=Lee", "0.13.0"),
-    ):
-        manifest = RunManifest(data=DataSpec(rows=planned(tmp_path / name, log(condition))[0].descriptions()))
-        assert oldest_release(manifest, manifest.rules(), ()) == oldest
 
 
 PAUSED = [

@@ -21,17 +21,12 @@ from geo_diloco.protocol.ballots import Serving
 from geo_diloco.protocol.effects import CloseConnection, Send
 from geo_diloco.protocol.events import Connected, Disconnected, Event, Received
 from geo_diloco.protocol.messages import (
-    Audited,
-    AuditReport,
     ContributionId,
     Envelope,
-    EvaluationReport,
     Hello,
-    LearnerLoss,
 )
 from geo_diloco.runtime.driver import Driver
 from geo_diloco.runtime.wire.identity import Identity
-from geo_diloco.runtime.wire.releases import THIS_RELEASE, PeerRelease
 from geo_diloco.runtime.wire.signed import Signed
 from tests.support.node.fake_core import RecordingCore
 
@@ -58,7 +53,6 @@ class Link:
     evidence = ""
     nonce = "n"
     is_refused = False
-    release = None
 
     def __init__(self, peer: PeerId = ANN) -> None:
         self.peer = peer
@@ -193,33 +187,6 @@ def test_an_entry_is_passed_on_with_its_senders_rights() -> None:
         it.links.opened(link, saying(0))
         it.links.received(link, Signed(purpose="entry", signer=SYNCER, signature="", body=""))
         assert it.senders == [link.rights]
-
-    with_peer(talk)
-
-
-@pytest.mark.parametrize(("release", "sent"), [(THIS_RELEASE, 1), (PeerRelease("0.5.0", 6), 0), (None, 0)])
-def test_a_released_standby_is_not_told_who_measured_a_loss(release, sent):
-    async def talk(it):
-        link = Link()
-        link.release = release
-        link.nonce = "0" * 64
-        it.links.opened(link, saying(0))
-        it.do(Send(ANN, BranchId(""), Term(1), LearnerLoss(seq=3, loss=2.0, peers=(SYNCER,))))
-        assert len(link.said) == sent
-
-    with_peer(talk)
-
-
-@pytest.mark.parametrize("release", [PeerRelease("0.13.0", 6), THIS_RELEASE])
-def test_a_released_syncer_is_not_told_how_long_a_learner_paused(release):
-    async def talk(it):
-        link = Link()
-        link.release = release
-        link.nonce = "0" * 64
-        it.links.opened(link, saying(0))
-        for report in (EvaluationReport(seq=3, loss=2.0, paused_ms=5), AuditReport(result=Audited(0, (2.0,), 5))):
-            it.do(Send(ANN, BranchId(""), Term(1), report))
-        assert ["paused_ms" in each for each in link.said] == [release == THIS_RELEASE] * 2
 
     with_peer(talk)
 

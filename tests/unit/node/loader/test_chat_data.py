@@ -26,7 +26,6 @@ from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.node.loader.data import PeerData
 from geo_diloco.node.startup.corpus import check_served_corpus, prepare_corpus, served_blobs
 from geo_diloco.runtime.storage.assets import AssetStore
-from geo_diloco.runtime.wire.releases import newest_feature
 from tests.support.chats import WORDS, chat_tokenizer, numbered_chats, save_chat_model, write_chats
 from tests.support.model_folders import tiny_model
 from tests.support.stored_runs import FIXTURES
@@ -76,7 +75,6 @@ def test_each_conversation_is_trained_on_once_or_held_out(tmp_path, monkeypatch,
     chats = numbered_chats(1500)
     run = Run(tmp_path, source=str(write_chats(tmp_path / "c/a.jsonl", chats + chats[:300])), serve=serve)
     assert run.manifest.data.chat == ChatSpec(template="plain", packing=True, revision=1)
-    assert newest_feature(run.manifest, run.manifest.rules()).since == "0.6.0"
     rows = run.epochs()
     trained, heldout = Counter(numbers(rows)), {n for batch in run.data().heldout() for n in numbers(batch.rows)}
     assert 40 < len(heldout) < 110 and trained == {n: 1 + (n < 300) for n in range(1500) if n not in heldout}
@@ -101,9 +99,8 @@ def trained_numbers(rows):
     return set(numbers(rows[rows & TRAINED != 0]))
 
 
-def test_sites_follow_the_owner_s_description_and_older_peers_must_upgrade(tmp_path):
+def test_sites_follow_the_owner_s_description(tmp_path):
     run = Run(tmp_path, own="files", chat=ChatSpec(), rows=(RowSpec(each="asked", prompt="{q}", answer="{a}"),))
-    assert newest_feature(run.manifest, run.manifest.rules()).since == "0.12.0"
     decoy = {"prompt": "tide", "completion": "#900#"}
     own = write_rows(tmp_path / "own.jsonl", lambda n: decoy | {"asked": [{"q": "#800#", "a": f"#{n}#"}]})
     assert len(found := trained_numbers(run.epochs(data_dir=own))) == 38 and max(found) < 40
@@ -137,7 +134,6 @@ def test_a_site_of_a_released_run_keeps_its_tokens(tmp_path):
 
 def test_a_text_run_refuses_a_learners_chats(tmp_path):
     run = Run(tmp_path, source=write_text(tmp_path / "a.jsonl", 100), serve=True)
-    assert newest_feature(run.manifest, run.manifest.rules()) is None
     with pytest.raises(DataError, match="trains on plain text"):
         run.epochs(data_dir=write_chats(tmp_path / "own.jsonl", numbered_chats(100)))
 

@@ -22,8 +22,6 @@ from tests.support.runtime.samples import bytes_of
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
 
-OLD_AGENT = "geo-diloco/0.4.0 wire/6"
-
 
 @pytest.fixture
 def site(tmp_path):
@@ -114,8 +112,7 @@ def test_an_upload_outwaits_the_limit_for_busy_servers_and_an_uploader_that_vani
     site.serve(scenario)
 
 
-@pytest.mark.parametrize(("headers", "admitted"), [({}, 4), ({"User-Agent": OLD_AGENT}, 1)])
-def test_a_learner_that_ignores_the_stream_limit_counts_with_all_its_streams(site, monkeypatch, headers, admitted):
+def test_a_learner_counts_with_the_streams_that_it_is_allowed(site, monkeypatch):
     monkeypatch.setattr(app, "connections_max", lambda: 32)
     monkeypatch.setattr(queue, "HOLD_S", 0.0)
 
@@ -123,8 +120,8 @@ def test_a_learner_that_ignores_the_stream_limit_counts_with_all_its_streams(sit
         async with AsyncExitStack() as stack:
             learners = [await stack.enter_async_context(client(site)) for _ in range(4)]
             refs = [contribution(site, seed, 100_000) for seed in range(4)]
-            statuses = [await query(site, each, ref, **headers) for each, ref in zip(learners, refs, strict=True)]
-            assert statuses == [200] * admitted + [429] * (4 - admitted)
+            statuses = [await query(site, each, ref) for each, ref in zip(learners, refs, strict=True)]
+            assert statuses == [200] * 4
 
     site.serve(scenario)
 

@@ -244,6 +244,19 @@ def test_a_signature_is_invalid_for_another_purpose() -> None:
         wire.open_entry(replace(shot, purpose="entry"))
 
 
+@pytest.mark.parametrize("message", MESSAGES, ids=lambda message: message.kind)
+def test_every_message_but_a_vote_may_have_unknown_keys(message: Message) -> None:
+    sent = envelope(ME.peer_id, OTHER.peer_id, message)
+    body = json.loads(Signed.from_line(wire.seal_envelope(sent, ME)).body)
+    body["message"]["surprise"] = 1
+    signed = sealed_text(json.dumps(body), purpose="envelope")
+    if message.kind == "vote":
+        with pytest.raises(RemoteProtocolError, match="surprise"):
+            wire.open_envelope(signed)
+    else:
+        assert wire.open_envelope(signed) == sent
+
+
 def test_an_envelope_is_signed_by_its_sender() -> None:
     sent = envelope(ME.peer_id, OTHER.peer_id, Goodbye(reason=""))
     stolen = sealed_text(Signed.from_line(wire.seal_envelope(sent, ME)).body, purpose="envelope", signer=OTHER)

@@ -22,7 +22,7 @@ from geo_diloco.runtime.net.client import Session
 from geo_diloco.runtime.storage.store import BlobStore
 from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.invite import Invite
-from geo_diloco.runtime.wire.status import OfferInfo, RunStatus, build_status
+from geo_diloco.runtime.wire.status import OfferInfo, RunStatus, build_status, rule_infos
 from geo_diloco.runtime.wire.urls import address_from_url
 from geo_diloco.tools.admin import handover, locate, owner
 from geo_diloco.tools.admin import reform as reforming
@@ -36,6 +36,7 @@ from tests.support.runtime import samples
 A, B, C, D = (letter * 64 for letter in "abcd")
 MANIFEST = replace(RunManifest(), model=replace(RunManifest().model, config={"model_type": "llama"}))
 RULES: dict[str, Any] = {
+    **{name: rule.model_dump() for name, rule in rule_infos(RunManifest().rules(), ()).items()},
     "commits": {"value": 0, "amended_at": None},
     "tokens": {"value": 0, "amended_at": None},
     "minutes": {"value": 5.0, "amended_at": None},

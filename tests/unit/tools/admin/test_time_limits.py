@@ -25,7 +25,7 @@ from geo_diloco.tools.admin.owner import OwnedRun, VerifyingFinder, wait_syncer
 from tests.support import virtual_time as virtual
 from tests.support.stored_runs import FIXTURES, stored_status
 
-SYNCER, STANDBY = stored_status("release050"), stored_status("release050", "standby")
+SYNCER, STANDBY = stored_status("release015"), stored_status("release015", "standby")
 MakeFinder = Callable[[float, Callable[[], Awaitable[dict[str, Any]]]], VerifyingFinder]
 
 
@@ -45,7 +45,7 @@ def make_finder(monkeypatch: pytest.MonkeyPatch) -> MakeFinder:
     """Return a function that builds a finder for a run with this lease, whose only peer sends this status."""
 
     def make(lease_s: float, status: Callable[[], Awaitable[dict[str, Any]]]) -> VerifyingFinder:
-        stored = read_manifest(RunDir(FIXTURES / "release050/founder"))
+        stored = read_manifest(RunDir(FIXTURES / "release015/founder"))
         manifest = replace(stored, election=ElectionSpec(lease_seconds=lease_s))
         monkeypatch.setattr(locate, "fetch_manifest", AsyncMock(return_value=manifest.canonical_bytes()))
         monkeypatch.setattr(locate, "fetch_status", lambda session, url: status())

@@ -1,1 +1,0 @@
-"""Forwarding modules, for the paths that manifests store or that a release has used. Add no code here."""

@@ -1,5 +1,0 @@
-"""Released examples import from this path."""
-
-from geo_diloco.models.builder import build_model
-
-__all__ = ["build_model"]
