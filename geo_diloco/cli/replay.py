@@ -39,10 +39,16 @@ def replay(
             f"effects; {result.updates_checked} updates redone, every digest as committed{_merges(result)}"
         )
         if result.gaps:
+            later = result.events_not_replayed - result.events_of_other_revisions
             answer(
                 f"not checked: the events and merges in {result.gaps} gap(s) of the tape, left by rotation or a full "
-                f"disk. {result.events_not_replayed} later events match their checksums but were not replayed, because "
+                f"disk. {later} later events match their checksums but were not replayed, because "
                 "a replay needs every event since its process started. Use --keep-history to keep the whole tape."
+            )
+        if result.replay_with:
+            answer(
+                f"not replayed: {result.events_of_other_revisions} events of another revision of the protocol's core. "
+                f"They were read and match their checksums. To replay them, use {result.replay_with}."
             )
 
 

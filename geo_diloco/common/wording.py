@@ -1,7 +1,6 @@
 """Turn the core's reason codes into sentences, for logs, status reports and messages to other peers.
 
-This version's behaviour and tapes do not depend on the wording. However, the `status` command of versions before 0.4.0
-parses the texts that describe a learner's activity, and the first word of the `BELOW_QUORUM` text.
+Behaviour and tapes do not depend on the wording.
 """
 
 from __future__ import annotations
@@ -210,7 +209,6 @@ _TEMPLATES: dict[Code[*tuple[Any, ...]], str] = {
     Why.NEEDS_THIRD_MACHINE: "failover needs a learner or a second standby on a third machine",
     Why.NEEDS_STANDBY: "failover needs a standby",
     Why.NEEDS_SECOND_MACHINE: "failover needs a standby on another machine",
-    Why.LEGACY_ROSTER: "electors are chosen by the rules of an older release (core revision 0)",
     Why.STANDBY_UNREACHABLE: "standby {peer:.8} is unreachable at {address}",
     Why.STANDBY_DIAL_FAILED: (
         "standby {peer:.8} is unreachable at {address}, so it can't take over: check its firewall, port forwarding "

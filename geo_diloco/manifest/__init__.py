@@ -18,8 +18,6 @@ from typing import Any, Literal, NewType
 
 from geo_diloco.manifest.arithmetic import Sum, sum_in_order
 from geo_diloco.manifest.codecs import DEFAULT_CODEC, CodecName, DenseCodecName
-from geo_diloco.manifest.policies import CORE_REVISION as CORE_REVISION
-from geo_diloco.manifest.policies import Policies, policies_of
 
 PeerId = NewType("PeerId", str)
 """An Ed25519 public key, as 64 lower-case hex characters. Contributions are merged in the order of these ids."""
@@ -39,6 +37,8 @@ Seq = NewType("Seq", int)
 MonoMs = NewType("MonoMs", int)
 """Milliseconds of this process's monotonic clock. Never compared between peers."""
 
+CORE_REVISION = 12
+"""Raise this with any change that makes the protocol core answer the same events differently. A tape records it."""
 WIRE_VERSION = 7
 """Version of the messages between live peers. Peers with another one are refused."""
 FORMAT_VERSION = 5
@@ -742,21 +742,12 @@ class RunRules:
     ends_with_scripts: bool = field(default=False, metadata=OPTIONAL, repr=False)
     """The learners' scripts bring the data, so the run is over when they are."""
     revision: int = CORE_REVISION
-    """The revision of the core's policies.
-
-    It is not in the manifest, and differs from `CORE_REVISION` only in a replay.
-    """
-    compensates_sums: bool = field(default=False, metadata=OPTIONAL, repr=False)
-    """True only in the replay of a release before 0.15.0 that ran on Python 3.12 or newer."""
-
-    @property
-    def policies(self) -> Policies:
-        return policies_of(self.revision)
+    """Not in the manifest. It differs from `CORE_REVISION` only in the rules that a tape has recorded."""
 
     @property
     def add_up(self) -> Sum:
         """The function with which the core sums floats."""
-        return sum if self.compensates_sums else sum_in_order
+        return sum_in_order
 
 
 _NAMES_CODE = frozenset({"auto_map", "trust_remote_code", "attn_implementation", "experts_implementation"})

@@ -59,11 +59,11 @@ def kept_per_block(density: float) -> int:
     return round(density * SPARSE_BLOCK)
 
 
-def sparse_millibits(density: float, value_bits: float = SPARSE_VALUE_BITS) -> int:
+def sparse_millibits(density: float) -> int:
     """Thousandths of a bit per element: the entropy of the positions, the values' codes, and the magnitudes."""
     share = kept_per_block(density) / SPARSE_BLOCK
     positions = -share * math.log2(share) - (1 - share) * math.log2(1 - share)
-    return round(1000 * (positions + value_bits * share + 32 / SPARSE_BLOCK))
+    return round(1000 * (positions + SPARSE_VALUE_BITS * share + 32 / SPARSE_BLOCK))
 
 
 def typical_bits(name: str, density: float) -> float:

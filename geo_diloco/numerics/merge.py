@@ -26,8 +26,7 @@ import torch
 from torch import Tensor
 
 from geo_diloco.errors import LayoutError, LocalProtocolError, NonFiniteFrame
-from geo_diloco.manifest import CORE_REVISION, EmbeddingRule, LateForm, MergeRule
-from geo_diloco.manifest.policies import policies_of
+from geo_diloco.manifest import EmbeddingRule, LateForm, MergeRule
 from geo_diloco.numerics import fused
 from geo_diloco.numerics.buffers import zero_vector
 from geo_diloco.numerics.codecs import frame as codec
@@ -117,7 +116,6 @@ class StreamingMerge:
         *,
         embeddings: EmbeddingRule = "mean",
         out: Tensor | None = None,
-        revision: int = CORE_REVISION,
     ) -> None:
         """Start an empty merge. The vectors that it takes and returns hold the fragment's parameters, not its buffers.
 
@@ -131,7 +129,6 @@ class StreamingMerge:
         self._weights = 0.0
         self._unit: float | None = None
         self._num_added = 0
-        self._policies = policies_of(revision)
 
     def add(self, gradient: Tensor, weight: float) -> float:
         """Add an outer gradient with its unnormalised, non-negative weight, and return its L2 norm.
@@ -150,12 +147,9 @@ class StreamingMerge:
         Sparse frames and large int4 frames are never expanded. Others are decoded into `room`, if given.
         """
         size, digest, fragment = len(self._sums), self._digest, self._fragment
-        is_sparse = codec.inspect(frame).codec == "sparse"
-        # The kernels round differently, and a replay needs the bits of its release.
-        may_fuse = self._policies.fuses_sparse_merge if is_sparse else self._policies.fuses_int4_merge
-        if may_fuse and fused.handles(frame, size):
+        if fused.handles(frame, size):
             return self._add_packed(fused.PackedDelta(frame, fused.FrameShape(size, digest, fragment)), weight, scale)
-        if is_sparse:
+        if codec.inspect(frame).codec == "sparse":
             chunks = list(codec.sparse_chunks(frame, num_elements=size, layout_digest=digest, fragment=fragment))
             return self._add_sparse(chunks, weight, scale)
         delta = codec.decode(frame, num_elements=size, layout_digest=digest, fragment=fragment, out=room)

@@ -21,7 +21,7 @@ class HelloInfo:
     """The `host:port` at which it serves. Empty if it accepts no connections."""
     proof: str = ""
     wire_version: int = WIRE_VERSION
-    """The wire protocol's version. A replay uses the recorded one."""
+    """The wire protocol's version."""
     is_volunteer: bool | None = field(default=None, metadata=OPTIONAL, repr=False)
 
 
@@ -73,6 +73,5 @@ def election_of(peer: PeerId, boot: BootId, rules: RunRules, local: LocalPeer, a
         tail_max=rules.sync.num_fragments,
         electors_wanted=spec.electors,
         one_machine=spec.one_machine,
-        revision=rules.revision,
     )
     return Election(me, election_rules, local.record, jitter=local.jitter)

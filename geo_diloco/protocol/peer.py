@@ -196,8 +196,7 @@ class PeerMachine:
         """The codecs that a contribution may use, the current one first."""
         ledger = self.ledger if self._syncer is None else self._syncer.ledger
         allowed = codecs_up(self._rules, ledger.amended)
-        closing = map(closing_codec, allowed) if self._rules.policies.counts_sparse_share else ()
-        return tuple(dict.fromkeys((*allowed, *closing)))
+        return tuple(dict.fromkeys((*allowed, *map(closing_codec, allowed))))
 
     def codec_for(self, fragment: FragmentId) -> CodecSpec:
         """Return the codec with which this learner encodes its sample of the fragment."""
@@ -404,20 +403,17 @@ class PeerMachine:
 
     def _entry_arrived(self, event: EntryArrived, now: MonoMs) -> Outcome:
         is_new = not self.election.knows(event.digest)
-        if not self._rules.policies.checks_sender_role:
-            self._note_entry(event, now, is_new=is_new)
-            return self._chain.arrived(event, now)
         if not may_push(event, self.peer, needs_learners=self.election.needs_learners(now)):
             return []
         outcome = self._chain.arrived(event, now)
         if is_new and self.election.knows(event.digest):
-            self._note_entry(event, now, is_new=True)
+            self._note_entry(event, now)
         return outcome
 
-    def _note_entry(self, event: EntryArrived, now: MonoMs, *, is_new: bool) -> None:
+    def _note_entry(self, event: EntryArrived, now: MonoMs) -> None:
         """Record when the run last committed, and how many bytes a learner must download."""
         self._lifecycle.entry_seen(event.entry, now)
-        if self._learner is not None and is_new and not event.stored:
+        if self._learner is not None and not event.stored:
             self._learner.downlink.announced(event.entry, event.digest, now)
 
     def _snapshot_loaded(self, event: SnapshotLoaded) -> Outcome:
@@ -467,8 +463,7 @@ class PeerMachine:
     def _on_disconnected(self, event: Disconnected, now: MonoMs) -> Outcome:
         if self._syncer is not None:
             outcome: Outcome = [*self._lifecycle.disconnected(self._syncer, event.peer, now)]
-            if self._rules.policies.confirms_dead_syncer:
-                outcome += self._chain.handle_election_event(event, now)
+            outcome += self._chain.handle_election_event(event, now)
             return outcome
         if self._session.syncer == event.peer:
             self._session.disconnected()
@@ -505,7 +500,7 @@ class PeerMachine:
 
     def _is_trusted(self, event: Received) -> bool:
         """Whether the sender's role allows it to tell this peer to stop, or to look for a newer chain."""
-        return event.role == "standby" or not self._rules.policies.checks_sender_role
+        return event.role == "standby"
 
     def _refuse(self, to: PeerId, code: str, detail: Text) -> Send:
         chain = self._chain
@@ -528,8 +523,7 @@ class PeerMachine:
         self._leaving_until, self._lifecycle.is_leaving = MonoMs(now + LEAVE_MS), True
         self._session.has_script_ended = event.has_ended
         outcome: Outcome = [] if self._syncer is None else self._lifecycle.hand_over(HandoverAsked(None))
-        if self._rules.policies.plans_roster:
-            outcome += self._chain.handle_election_event(LeaveAsked(event.within_ms or self.election.leave_ms), now)
+        outcome += self._chain.handle_election_event(LeaveAsked(event.within_ms or self.election.leave_ms), now)
         return outcome
 
     def _set_leave_budget(self, within_ms: int, now: MonoMs) -> list[Effect]:

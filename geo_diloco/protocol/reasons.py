@@ -199,7 +199,6 @@ class Why:
     NEEDS_THIRD_MACHINE = Code[()]()
     NEEDS_STANDBY = Code[()]()
     NEEDS_SECOND_MACHINE = Code[()]()
-    LEGACY_ROSTER = Code[()]()
     STANDBY_UNREACHABLE = Code[PeerId, str]("peer", "address")
     STANDBY_DIAL_FAILED = Code[PeerId, str]("peer", "address")
     REACHED_BY_SYNCER = Code[str]("address")

@@ -121,11 +121,11 @@ class Session:
 
     def became_syncer(self) -> list[Effect]:
         """End the session. A connection to an elector stays open, because it must carry the first heartbeats."""
-        election = self._chain.election
-        is_to_elector = any(each.peer == self.syncer for each in election.roster)
-        if is_to_elector and election.rules.policies.tolerates_slow_elections:
-            self.disconnected()
-        return self.close(Why.BECAME_SYNCER())
+        peer = self.syncer
+        self.disconnected()
+        if peer is None or any(each.peer == peer for each in self._chain.election.roster):
+            return []
+        return [CloseConnection(peer, Why.BECAME_SYNCER())]
 
     def syncer_changed(self, change: SyncerChanged, now: MonoMs) -> list[Effect]:
         """Greet or search for the syncer of a newly opened term."""
@@ -146,11 +146,10 @@ class Session:
         An elector greets the peer that it supports again instead. That peer answers only once its term has begun, and
         needs this connection to begin it.
         """
-        election = self._chain.election
-        if not election.rules.policies.tolerates_slow_elections or self._hello_growth >= HELLO_GROWTH_MAX:
+        if self._hello_growth >= HELLO_GROWTH_MAX:
             return self.seek(Why.HELLO_UNANSWERED())
         self._hello_growth *= 2
-        if self.syncer is not None and election.supports(self.syncer, now):
+        if self.syncer is not None and self._chain.election.supports(self.syncer, now):
             return self.send_hello(now)
         return self.seek(Why.HELLO_UNANSWERED())
 

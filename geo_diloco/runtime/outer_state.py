@@ -26,7 +26,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from geo_diloco.errors import BlobError, DigestMismatch, FrameError, LocalProtocolError, NonFiniteFrame
-from geo_diloco.manifest import CORE_REVISION, CodecSpec, Digest, FragmentId, LateForm, PeerId, RunManifest, Version
+from geo_diloco.manifest import CodecSpec, Digest, FragmentId, LateForm, PeerId, RunManifest, Version
 from geo_diloco.manifest.arithmetic import sum_in_order
 from geo_diloco.manifest.codecs import SPARSE_BLOCK
 from geo_diloco.numerics import fused, outer
@@ -452,7 +452,7 @@ class OuterState:
             state.momentum_sketch = -sketch.direction()
         return state.momentum_sketch
 
-    def merge(self, order: Merge, read: ReadBlob, manifest: RunManifest, revision: int = CORE_REVISION) -> MergeOutcome:
+    def merge(self, order: Merge, read: ReadBlob, manifest: RunManifest) -> MergeOutcome:
         """Merge the contributions, take an outer step, and stage the encoded update.
 
         Raises MergeError or DiskError, and changes nothing on failure. Memory is O(fragment): contributions are decoded
@@ -465,9 +465,7 @@ class OuterState:
         update_N, scratch_N = zero_vector(len(state.theta_N)), zero_vector(len(state.theta_N))
         gradient_N, new_buffers = layout.split(fragment, update_N)
         rule = order.rule or sync.merge
-        merging = StreamingMerge(
-            layout, fragment, rule, embeddings=sync.merge_embeddings, out=gradient_N, revision=revision
-        )
+        merging = StreamingMerge(layout, fragment, rule, embeddings=sync.merge_embeddings, out=gradient_N)
         buffers = BufferMerge(layout, fragment)
         norms = [self._add(merging, buffers, order, each, read, sync.late_form, scratch_N) for each in order.inputs]
         longest = max(zip(norms, order.inputs, strict=True), key=lambda pair: pair[0])[1].peer if norms else None
@@ -478,7 +476,7 @@ class OuterState:
             if has_kernel and len(gradient_N) >= fused.ELEMENTS_MIN:
                 step = self._fused_step(order, update_N, scratch_N)
             else:
-                step = self._step(order, update_N, scratch_N, revision)
+                step = self._step(order, update_N, scratch_N)
         except NonFiniteFrame as exc:
             raise MergeError("the outer step is not finite", longest) from exc
         self._stage(order, update_N, step)
@@ -499,7 +497,7 @@ class OuterState:
             staged = _Staged(order.version, residual, frame, None, order.eta, order.mu, step.preview, reserved)
         self._staged[order.fragment] = staged
 
-    def _step(self, order: Merge, update_N: Tensor, scratch_N: Tensor, revision: int) -> _Step:
+    def _step(self, order: Merge, update_N: Tensor, scratch_N: Tensor) -> _Step:
         """Encode the outer step, and replace the merged gradient in `update_N` by the new residual.
 
         Raises NonFiniteFrame if the update, Theta or the momentum would not be finite.
@@ -511,7 +509,7 @@ class OuterState:
         self._optimizer.update_(
             fragment, gradient_N, self._parameters(fragment, momentum_N), residual_N, eta=eta, mu=mu
         )
-        frame = encode_fragment(update_N, order.codec, self.layout, fragment, revision=revision)
+        frame = encode_fragment(update_N, order.codec, self.layout, fragment)
         update_hat_N = self._decode(frame, fragment, out=scratch_N)
         preview = preview_update(state.theta_N, momentum_N, update_hat_N, eta=eta, mu=mu, num_buffers=len(buffers))
         if not preview.is_finite:

@@ -15,8 +15,8 @@ Each line is a JSON object of one of these kinds:
 The checksum reveals a changed event even if its effects are the same. Events after a process's last `effects` record
 have no checksum. Records are parsed by the dataclasses' type hints, and anything else raises `TapeError`.
 
-Tape version 5 hashes the codes and fields of reasons, so rewording a message changes no hash. Versions 3 and 4 hashed
-the sentences, and replay through the frozen wording in `old_wording.py`.
+The hash covers the codes and fields of reasons, so rewording a message changes none. The records of another revision of
+the core are read and their checksums verified, but they are not executed again.
 """
 
 from __future__ import annotations

@@ -6,17 +6,16 @@ the chain, dropped ones from the replayed effects, and the rest from the account
 A crash returns a learner's accounts to its last checkpoint. So only the drops up to that checkpoint count, and the next
 process reports the later tokens as `crashed`.
 
-A rotated tape cannot be replayed to its end, so its last `totals` record is used instead. If the process was killed or
-still runs, unmerged work since that record counts as carried. If the chain is compacted, the learner's own count of
-merged tokens replaces the commits that it has adopted.
+A tape that is rotated, or that another revision of the core began, cannot be replayed, so its last `totals` record is
+used instead. If the process was killed or still runs, unmerged work since that record counts as carried. If the chain
+is compacted, the learner's own count of merged tokens replaces the commits that it has adopted.
 """
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
-from itertools import takewhile
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from geo_diloco.errors import TapeError
@@ -140,7 +139,8 @@ def _learner_balance(
     peer = boots[0].boot.peer
     if any(part.boot.peer != peer for part in boots):
         raise TapeError(f"the tape of {peer[:8]} also contains records of another peer")
-    totals = _recorded_totals(boots) if any(part.follows_gap for part in tape) else _replayed_totals(boots)
+    can_replay = all(part.boot.has_this_core and not part.follows_gap for part in tape)
+    totals = _replayed_totals(boots) if can_replay else _recorded_totals(boots)
     own = {claim: work for claim, work in consumed.items() if claim.peer == peer}
     fragments = tuple(_fragment_balance(totals, p, own) for p in range(num_fragments))
     if merged is not None:
@@ -165,15 +165,12 @@ def _replayed_totals(boots: Iterable[TapeBoot]) -> TokenTotals:
 
 
 def _recorded_totals(boots: Sequence[TapeBoot]) -> TokenTotals:
-    """Return the tape's last recorded totals, plus the replayed totals of earlier processes that recorded none."""
+    """Return the tape's last recorded totals. They must count from its first process on."""
     totals = next((part.totals for part in reversed(boots) if part.totals is not None), None)
-    if totals is None:
-        raise TapeError(f"the tape of {boots[0].boot.peer[:8]} has a gap and no totals, so its tokens can't be counted")
-    earlier = _replayed_totals(takewhile(lambda part: part.totals is None and not part.follows_gap, boots))
-    outcomes = dict(totals.outcomes)
-    for name, tokens in earlier.outcomes_at(totals.origin).items():
-        outcomes[name] = tuple(a + b for a, b in zip(tokens, outcomes.get(name, [0] * len(tokens)), strict=True))
-    return replace(totals, trained=earlier.trained + totals.trained, outcomes=outcomes)
+    if totals is None or (boots[0].totals is None and not boots[0].follows_gap):
+        peer = boots[0].boot.peer[:8]
+        raise TapeError(f"the tape of {peer} can't be replayed and lacks totals, so its tokens can't be counted")
+    return totals
 
 
 def _fragment_balance(totals: TokenTotals, p: int, own: Mapping[ContributionId, MergedWork]) -> FragmentBalance:

@@ -14,17 +14,15 @@ from typing import Any, BinaryIO, cast
 from geo_diloco import system
 from geo_diloco.common.rotation import closed_segments
 from geo_diloco.errors import TapeError
-from geo_diloco.manifest import BootId, Digest, MonoMs, PeerId, RunId, RunRules
+from geo_diloco.manifest import CORE_REVISION, BootId, Digest, MonoMs, PeerId, RunId, RunRules
+from geo_diloco.migrations.tapes import OLDEST_TAPE_VERSION, complete_boot
 from geo_diloco.protocol.events import Event, StepDone
 from geo_diloco.protocol.identity import HelloInfo, LocalPeer
 from geo_diloco.protocol.peer import PeerMachine, Role
-from geo_diloco.tape.old_wording import with_cause
-from geo_diloco.tape.serialization import CODES_SINCE, TAPE_VERSION, build, from_json
+from geo_diloco.tape.serialization import TAPE_VERSION, build, from_json
 from geo_diloco.tape.totals import TokenTotals
 
-_READABLE_VERSIONS = range(3, TAPE_VERSION + 1)
-_UNRECORDED_WIRE_VERSION = 5
-"""The wire version assumed for a boot record that names none."""
+_READABLE_VERSIONS = range(OLDEST_TAPE_VERSION, TAPE_VERSION + 1)
 LINE_BYTES_MAX = 8 * 1024 * 1024
 """The longest accepted line. Valid records are far shorter, because an entry is at most 4 MiB."""
 
@@ -42,6 +40,11 @@ class Boot:
     rules: RunRules
     seat: LocalPeer = field(default_factory=LocalPeer)
     version: int = TAPE_VERSION
+
+    @property
+    def has_this_core(self) -> bool:
+        """Whether the process ran this revision of the core, so that its events can be executed again."""
+        return self.rules.revision == CORE_REVISION
 
     def fresh_core(self) -> PeerMachine:
         return PeerMachine(
@@ -194,8 +197,6 @@ class _TapeParser:
             if type(at) is not int:
                 raise TapeError(f"{where}: `t` must be an integer number of milliseconds, not {at!r}")
             event = cast(Event, from_json(record, where=where))
-            if part.boot.version < CODES_SINCE:
-                event = with_cause(event)
             part.events.append(TapeEvent(line, MonoMs(at), event, file=name))
             if isinstance(event, StepDone) and part.totals is not None:
                 part.totals.advance(event)
@@ -224,7 +225,7 @@ def _lines(file: BinaryIO, name: str) -> Iterator[tuple[int, bytes]]:
 def parse_line(data: bytes) -> dict[str, Any] | None:
     try:
         record = json.loads(data)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
     return record if isinstance(record, dict) else None
 
@@ -232,10 +233,7 @@ def parse_line(data: bytes) -> dict[str, Any] | None:
 def _boot_from_record(record: dict[str, Any], where: str) -> Boot:
     if (version := record.get("version")) not in _READABLE_VERSIONS:
         raise TapeError(f"{where}: tape version {version!r} is not supported; this program reads 3 to {TAPE_VERSION}")
-    if isinstance(record.get("hello"), dict):
-        record["hello"].setdefault("wire_version", _UNRECORDED_WIRE_VERSION)
-    if isinstance(record.get("rules"), dict):
-        record["rules"].setdefault("revision", 0)
+    complete_boot(record)
     try:
         return cast(Boot, build(Boot, record, where))
     except TapeError as exc:

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, replace
-from itertools import islice
+from dataclasses import dataclass
 from pathlib import Path
-from typing import NamedTuple
 
 from geo_diloco.errors import TapeError
+from geo_diloco.migrations.tapes import replaying_release
 from geo_diloco.protocol.effects import Effect
 from geo_diloco.protocol.peer import PeerMachine
 from geo_diloco.tape.record import TapeBoot, TapeEvent, read_tape
@@ -32,13 +31,11 @@ class ReplayResult:
     gaps: int = 0
     """Places where records are missing, because segments were deleted or the disk stayed full."""
     events_not_replayed: int = 0
-    """Events after a gap in their process. Only their format and checksums were verified."""
-
-
-class _Compared(NamedTuple):
-    record: TapeEvent
-    effects: list[Effect]
-    difference: str | None
+    """Events after a gap in their process, or of another revision. Only their format and checksums were verified."""
+    events_of_other_revisions: int = 0
+    """Those of `events_not_replayed` that another revision of the core recorded."""
+    replay_with: str | None = None
+    """A release that can replay those."""
 
 
 Watch = Callable[[TapeBoot, TapeEvent, Sequence[Effect]], str | None]
@@ -50,49 +47,28 @@ def replay(path: Path, *, watch: Watch | None = None) -> ReplayResult:
     result = ReplayResult()
     for part in read_tape(path):
         result.gaps += part.follows_gap
-        if part.first_event:
+        if not part.boot.has_this_core:
+            result.events_of_other_revisions += len(part.events)
+            result.replay_with = replaying_release(part.boot.rules.revision)
+        if part.first_event or not part.boot.has_this_core:
             result.events_not_replayed += len(part.events)
             if changed := next(filter(_checksum_error, part.events), None):
                 result.divergence = f"{_location(changed)}: {_checksum_error(changed)}"
                 return result
             continue
         result.num_boots += 1
-        for record, effects, difference in _compare_boot(part):
+        for record, effects in replay_boot(part):
             result.num_events += 1
             result.num_effects += len(effects)
-            difference = _checksum_error(record) or difference
+            difference = _checksum_error(record) or _difference(part, record, effects)
             if difference is None and watch is not None:
                 difference = watch(part, record, effects)
             if difference is not None:
                 result.divergence = f"{_location(record)}: {difference}"
                 return result
-    if not result.num_boots and not result.gaps:
+    if not (result.num_boots or result.gaps or result.replay_with):
         raise TapeError(f"{path}: the file contains no tape records")
     return result
-
-
-def _compare_boot(part: TapeBoot) -> Iterator[_Compared]:
-    """Yield each event with its effects and their difference from the tape.
-
-    The last bit of a released peer's sums depended on its Python, which a tape does not name. So the other way of
-    adding is tried at a difference, and it is kept if it reproduces all events so far.
-    """
-    for index, compared in enumerate(_compare(part, compensates=False)):
-        if compared.difference is not None:
-            other = _compare(part, compensates=True)
-            agrees_before = all(each.difference is None for each in islice(other, index))
-            if agrees_before and (again := next(other)).difference is None:
-                yield again
-                yield from other
-                return
-        yield compared
-
-
-def _compare(part: TapeBoot, *, compensates: bool) -> Iterator[_Compared]:
-    rules = replace(part.boot.rules, compensates_sums=compensates)
-    core = replace(part.boot, rules=rules).fresh_core()
-    for record, effects in replay_boot(part, core):
-        yield _Compared(record, effects, _difference(part, record, effects))
 
 
 def _location(record: TapeEvent) -> str:
@@ -102,8 +78,11 @@ def _location(record: TapeEvent) -> str:
 def replay_boot(part: TapeBoot, core: PeerMachine | None = None) -> Iterator[tuple[TapeEvent, list[Effect]]]:
     """Yield each recorded event with the effects that it causes in `core`, by default a fresh one.
 
-    Raises TapeError, naming the line, if the core fails on an event or ends in an inconsistent state.
+    Raises TapeError if another revision recorded them, or if the core fails on an event or ends up inconsistent.
     """
+    if not part.boot.has_this_core:
+        release = replaying_release(part.boot.rules.revision)
+        raise TapeError(f"another revision of the core recorded these events; replay them with {release}")
     core = core or part.boot.fresh_core()
     for record in part.events:
         try:
@@ -128,7 +107,7 @@ def _checksum_error(record: TapeEvent) -> str | None:
 
 
 def _difference(part: TapeBoot, record: TapeEvent, effects: list[Effect]) -> str | None:
-    replayed = effects_hash(effects, part.boot.version) if effects else None
+    replayed = effects_hash(effects) if effects else None
     if replayed == record.effects or (record.effects is None and record is part.events[-1]):
         return None
     names = ", ".join(type(effect).__name__ for effect in effects) or "no effects"

@@ -23,25 +23,16 @@ from geo_diloco.protocol import effects as effect_types
 from geo_diloco.protocol import events as event_types
 from geo_diloco.protocol.effects import Effect, Send
 from geo_diloco.protocol.events import Event
-from geo_diloco.tape.old_wording import OLD_WORDING
 
 TAPE_VERSION = 5
-CODES_SINCE = 5
-"""The first tape version that hashes the codes of reasons instead of their sentences."""
 _SCALARS = frozenset({int, float, str, bool, type(None)})
 _SORTED_JSON = json.JSONEncoder(sort_keys=True, separators=(",", ":"), check_circular=False)
 
 
-def effects_hash(effects: Sequence[Effect], tape_version: int = TAPE_VERSION) -> str:
-    """Return 16 hex digits that identify the effects and their order, as a tape of that version records them."""
-    if tape_version < CODES_SINCE:
-        records = [to_json(OLD_WORDING.with_text(effect)) for effect in effects]
-        for record in records:
-            if record["type"] == "Note":
-                record["text"] = record.pop("reason")
-    else:
-        messages: dict[int, Any] = {}
-        records = [_effect_json(effect, messages) for effect in effects]
+def effects_hash(effects: Sequence[Effect]) -> str:
+    """Return 16 hex digits that identify the effects and their order."""
+    messages: dict[int, Any] = {}
+    records = [_effect_json(effect, messages) for effect in effects]
     return hashlib.blake2s(_SORTED_JSON.encode(records).encode(), digest_size=8).hexdigest()
 
 

@@ -38,7 +38,7 @@ class TokenTotals:
     boot: str = ""
     """The last process that trained or resumed; empty if none did."""
     origin: Position | None = None
-    """The checkpoint from which the first counted process resumed."""
+    """Unused; stored tapes contain it."""
     step: int = 0
     tokens: int = 0
     trained: int = 0
@@ -91,8 +91,6 @@ class TokenTotals:
         return next((outcomes for position, outcomes in saves if position == checkpoint), self.at_boot)
 
     def _begin(self, boot: str, checkpoint: Position | None) -> None:
-        if not self.boot:
-            self.origin = checkpoint
         self.outcomes = self.at_boot = self.outcomes_at(checkpoint)
         self.boot, self.saved, self.saving = boot, [], []
         self.step, self.tokens = checkpoint or (0, 0)

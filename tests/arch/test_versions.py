@@ -21,7 +21,7 @@ RELEASES = {
     "0.13.0": {"wire": 6, "format": 5, "tape": 5, "core": 9, "backup": 1},
     "0.14.0": {"wire": 6, "format": 5, "tape": 5, "core": 10, "backup": 1},
     "0.15.0": {"wire": 6, "format": 5, "tape": 5, "core": 11, "backup": 1},
-    "0.16.0": {"wire": 7, "format": 5, "tape": 5, "core": 11, "backup": 1},
+    "0.16.0": {"wire": 7, "format": 5, "tape": 5, "core": 12, "backup": 1},
 }
 """Append a row for each package version. Never edit one. 0.7.0 to 0.11.0 were not released."""
 

@@ -86,7 +86,7 @@ def test_replay(tmp_path: Path, name: str, role: str) -> None:
     result = replay(stored(name, tmp_path) / role / "tape.jsonl")
     assert result.divergence is None
     assert result.updates_checked >= COMMITS
-    assert role != "founder" or result.merges_redone >= COMMITS
+    assert result.events_not_replayed > 0 and result.replay_with
 
 
 @pytest.mark.parametrize("role", ROLES)

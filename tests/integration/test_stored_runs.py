@@ -47,7 +47,7 @@ def test_replay(root: Path, role: str) -> None:
     result = replay(root / role / "tape.jsonl")
     assert result.divergence is None
     assert result.updates_checked >= 5  # a learner may leave before it applies the sixth
-    assert role != "founder" or result.merges_redone >= 6
+    assert result.events_not_replayed > 0 and result.replay_with
 
 
 @pytest.mark.parametrize("role", ROLES)

@@ -101,8 +101,7 @@ def test_the_core_is_told_the_rules_and_nothing_about_models() -> None:
     }
     derived = {"unlike_data", "ends_with_scripts", "num_shares", "leased_shares", "tokens_per_step", "revision"}
     kind = {"keeps_quality", "is_from_scratch", "plans_for_usual_fleet", "is_open_ended"}
-    assert told == copied | derived | kind | {"data", "cooldown", "compensates_sums"}
-    assert not rules.compensates_sums, "only a replay sets it"
+    assert told == copied | derived | kind | {"data", "cooldown"}
     assert dataclasses.asdict(rules.data) == {"batch_size": FOUNDED.data.batch_size, "weights": (), "exclude": ()}
     assert rules.num_shares == FOUNDED.data.num_shares
     assert rules.tokens_per_step == FOUNDED.data.sequence_length * FOUNDED.data.batch_size

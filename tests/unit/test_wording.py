@@ -1,18 +1,14 @@
 """Every reason has a sentence, and neither tapes nor the wire depend on the core's own objects."""
 
-import hashlib
-import json
 import re
 import string
 from dataclasses import replace
 
 from geo_diloco.common.wording import BRIEF_WORDING, WORDING, text_of, with_text
 from geo_diloco.protocol.effects import Note, Send
-from geo_diloco.protocol.events import ContributionChecked, UploadFailed
-from geo_diloco.protocol.messages import BlobRef, ContributionId, Goodbye, LeftOut
+from geo_diloco.protocol.messages import Goodbye, LeftOut
 from geo_diloco.protocol.reasons import Code, Why, all_of, code_of
 from geo_diloco.tape import effects_hash
-from geo_diloco.tape.old_wording import OLD_WORDING, with_cause
 from tests.support.protocol.chains import ANN, BEN, ChainBuilder
 
 CODES = {code.name: code for code in vars(Why).values() if isinstance(code, Code)}
@@ -24,18 +20,13 @@ def fields_of(template):
 
 def test_each_code_has_a_template_that_shows_its_fields():
     assert WORDING.templates.keys() == CODES.keys()
-    for name, template in (*WORDING.templates.items(), *OLD_WORDING.templates.items()):
+    for name, template in WORDING.templates.items():
         assert fields_of(template) == set(CODES[name].field_names) - {"cause"}, name
 
 
 def test_each_code_is_used(repository):
     source = "".join(each.read_text() for each in (repository / "geo_diloco/protocol").rglob("*.py"))
     assert not [name for name in CODES if f"Why.{name.upper()}" not in source]
-
-
-def test_the_old_wording_is_frozen():
-    table = json.dumps(OLD_WORDING.templates, sort_keys=True)
-    assert hashlib.sha256(table.encode()).hexdigest()[:16] == "ffd269d59c227454"
 
 
 def test_nested_reasons_durations_and_lists_become_one_sentence():
@@ -59,25 +50,13 @@ def test_with_text_reaches_reasons_at_any_depth():
     assert with_text(commit) == replace(commit, close_reason=text_of(Why.HANDED_IN()), left_out=left_out)
 
 
-@pytest.mark.parametrize("tape_version", [4, 5])
-def test_rewording_changes_no_effect_hash(tape_version, monkeypatch):
+def test_rewording_changes_no_effect_hash(monkeypatch):
     def effects(term):
         return [Note("chain", Why.TERM_OPENED(term)), Send(ANN, "", 1, Goodbye(reason=Why.LEAVING()))]
 
-    before = effects_hash(effects(2), tape_version)
+    before = effects_hash(effects(2))
     monkeypatch.setattr(WORDING, "templates", dict.fromkeys(CODES, "other words"))
-    assert effects_hash(effects(2), tape_version) == before != effects_hash(effects(3), tape_version)
-
-
-def test_old_tapes_get_the_causes_that_their_texts_stood_for():
-    claim, blob = ContributionId(ANN, 0, "base", 1), BlobRef("digest", 1)
-    events = [
-        ContributionChecked(claim, False, "implausible: a delta of length 9", 0.0),
-        ContributionChecked(claim, False, "GD401 truncated", 0.0),
-        UploadFailed(blob, "HEAD /v1/blobs answers 404 (unannounced)"),
-        UploadFailed(blob, "PUT /v1/blobs answers 403"),
-    ]
-    assert [with_cause(each).cause for each in events] == ["implausible", "", "not_announced", ""]
+    assert effects_hash(effects(2)) == before != effects_hash(effects(3))
 
 
 def test_no_brief_sentence_speaks_of_quorum_grace_or_terms():

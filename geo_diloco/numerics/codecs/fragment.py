@@ -9,26 +9,23 @@ from __future__ import annotations
 from torch import Tensor
 
 from geo_diloco.errors import NonFiniteFrame, TruncatedFrame
-from geo_diloco.manifest import CORE_REVISION, CodecSpec
-from geo_diloco.manifest.policies import policies_of
+from geo_diloco.manifest import CodecSpec
 from geo_diloco.numerics import fused
 from geo_diloco.numerics.buffers import zero_vector
 from geo_diloco.numerics.codecs import frame as codec
 from geo_diloco.numerics.fragments import BYTES_PER_ELEMENT, Layout, bytes_from_vector, vector_from_bytes
 
 
-def encode_fragment(
-    vector: Tensor, spec: CodecSpec, layout: Layout, fragment: int, *, revision: int = CORE_REVISION
-) -> bytes:
+def encode_fragment(vector: Tensor, spec: CodecSpec, layout: Layout, fragment: int) -> bytes:
     """Encode a fragment's parameters and buffers. Raises NonFiniteFrame if a value is NaN or infinite."""
     parameters, buffers = layout.split(fragment, vector)
     is_large = len(parameters) >= fused.ELEMENTS_MIN
     if spec.name == "int4" and is_large:
         frame = fused.encode(parameters, spec.block, frame_shape(layout, fragment))
-    elif spec.name == "sparse" and is_large and policies_of(revision).splits_sparse_outliers:
+    elif spec.name == "sparse" and is_large:
         frame = fused.encode_sparse(parameters, spec, frame_shape(layout, fragment))
     else:
-        frame = codec.encode(parameters, spec, layout_digest=layout.digest, fragment=fragment, revision=revision)
+        frame = codec.encode(parameters, spec, layout_digest=layout.digest, fragment=fragment)
     return join_encoded(frame, buffers)
 
 

@@ -43,9 +43,8 @@ from geo_diloco.errors import (
     OversizedFrame,
     TruncatedFrame,
 )
-from geo_diloco.manifest import CORE_REVISION, CodecSpec, Digest
+from geo_diloco.manifest import CodecSpec, Digest
 from geo_diloco.manifest.codecs import CODECS, DENSITY_MAX, DENSITY_MIN, SPARSE_BLOCK, CodecName, kept_per_block
-from geo_diloco.manifest.policies import policies_of
 from geo_diloco.numerics.buffers import zero_vector
 from geo_diloco.numerics.codecs import quantize, sparse
 from geo_diloco.numerics.codecs.quantize import (
@@ -103,14 +102,12 @@ class _Section:
     """Decompressed length."""
 
 
-def encode(
-    vector: Tensor, spec: CodecSpec, *, layout_digest: Digest, fragment: int, revision: int = CORE_REVISION
-) -> bytes:
+def encode(vector: Tensor, spec: CodecSpec, *, layout_digest: Digest, fragment: int) -> bytes:
     """Encode a flat float32 CPU vector as a frame. Raises NonFiniteFrame if a value is NaN or infinite.
 
     The largest error is 0 for `none`, 2^-8 of the value for `bf16`, and half a scale for `int8` and `int4`, where a
     block's scale is at most (1 + 2^-7) * absmax / qmax. Blocks whose scale would be subnormal become 0. For `sparse`,
-    the error's norm is at most the vector's. A replay passes its tape's `revision` to get the bytes of that release.
+    the error's norm is at most the vector's.
     """
     _check_spec(spec)
     if vector.dtype != torch.float32 or vector.device.type != "cpu" or vector.dim() != 1 or not len(vector):
@@ -119,7 +116,7 @@ def encode(
             f"{tuple(vector.shape)} on {vector.device}"
         )
     values: Floats = np.ascontiguousarray(vector.detach().numpy())
-    return _write(lambda span: _planes(values[span], spec, revision), spec, len(values), layout_digest, fragment)
+    return _write(lambda span: _planes(values[span], spec), spec, len(values), layout_digest, fragment)
 
 
 def chunk_spans(num_elements: int) -> list[slice]:
@@ -315,7 +312,7 @@ def _sparse_parts(opened: _Opened, span: slice) -> SparseParts:
     return magnitudes, _decompress(gaps), _decompress(codes), span.stop - span.start, opened.header.block
 
 
-def _planes(values: Floats, spec: CodecSpec, revision: int) -> Iterator[_Plane]:
+def _planes(values: Floats, spec: CodecSpec) -> Iterator[_Plane]:
     """Yield each uncompressed part of a chunk with its compressor. A part is valid only until the next is requested."""
     compressor = _zstd.compressor
     if spec.name == "none":
@@ -325,8 +322,7 @@ def _planes(values: Floats, spec: CodecSpec, revision: int) -> Iterator[_Plane]:
         for plane in quantize.planes_from_values(values, _scratch):
             yield plane, compressor
     elif spec.name == "sparse":
-        split = sparse.split_outliers if policies_of(revision).splits_sparse_outliers else sparse.split_lloyd
-        for plane in sparse.encode_chunk(values, kept_per_block(spec.density), _scratch, split):
+        for plane in sparse.encode_chunk(values, kept_per_block(spec.density), _scratch):
             yield plane, _zstd.few_repeats
     else:
         scales, codes = quantize.codes_from_values(values, CODECS[spec.name].qmax, spec.block, _scratch)

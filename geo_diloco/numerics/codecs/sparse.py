@@ -12,7 +12,6 @@ Gaps are nearly geometric, so zstd's Huffman stage codes them close to their ent
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
@@ -25,11 +24,6 @@ from geo_diloco.numerics.codecs.quantize import Floats, Octets, Scratch, num_blo
 
 Indices = NDArray[np.intp]
 Mask = NDArray[np.bool_]
-Splitter = Callable[[Floats, Mask, Floats], Mask]
-"""A function that returns a mask of the values to encode with the larger of their block's two magnitudes.
-
-Its arguments are the normalised absolute values, a mask of the values to send, and the number to send per block.
-"""
 
 GAP_MAX: Final = 255
 _INDEX_MASK: Final = SPARSE_BLOCK - 1
@@ -95,20 +89,7 @@ def outliers(sizes: Floats, lowest: Floats, count: Floats) -> Mask:
     return larger
 
 
-def split_lloyd(sizes: Floats, sent: Mask, count: Floats) -> Mask:
-    """Return a mask of each block's larger values, found by three steps of Lloyd's algorithm (k-means with k = 2).
-
-    It is used only to replay merges that revision 1 of the core recorded.
-    """
-    low: NDArray[np.floating] = sizes.sum(axis=1) / np.maximum(count, 1)
-    high = low
-    for _ in range(3):
-        larger: Mask = sizes > ((low + high) / 2)[:, None]
-        low, high = _group_means(sizes, larger, count)
-    return larger
-
-
-def encode_chunk(values: Floats, kept: int, scratch: Scratch, split: Splitter) -> tuple[Octets, Octets, Octets]:
+def encode_chunk(values: Floats, kept: int, scratch: Scratch) -> tuple[Octets, Octets, Octets]:
     """Encode a chunk as its three uncompressed parts: magnitudes, gaps and codes.
 
     Zeros and subnormal values are never sent. Raises NonFiniteFrame if a value is NaN or infinite.
@@ -118,7 +99,7 @@ def encode_chunk(values: Floats, kept: int, scratch: Scratch, split: Splitter) -
     for start, rows in ((0, values[:whole].reshape(-1, SPARSE_BLOCK)), (whole, values[None, whole:])):
         if rows.size:
             selected = _select(rows, values_max(rows.shape[1], kept), start, scratch)
-            pieces.append(_quantize(selected, values.take(selected), split))
+            pieces.append(_quantize(selected, values.take(selected)))
     magnitudes, indices, codes = (np.concatenate(each) for each in zip(*pieces, strict=True))
     return pack_magnitudes(magnitudes), _pack_gaps(indices), pack_codes(codes)
 
@@ -158,10 +139,10 @@ def _select(rows: Floats, count: int, start: int, scratch: Scratch) -> Indices:
     return columns + np.arange(start, start + rows.size, width)[:, None]
 
 
-def _quantize(indices: Indices, values: Floats, split: Splitter) -> tuple[Floats, Indices, Octets]:
+def _quantize(indices: Indices, values: Floats) -> tuple[Floats, Indices, Octets]:
     """Return two magnitudes per row, and the flat indices and codes of the values to send.
 
-    `split` divides each row into two groups, and a group's magnitude is the mean of its absolute values. The encoding
+    Each row is divided into two groups, and a group's magnitude is the mean of its absolute values. The encoding
     error therefore has a smaller norm than the input, which keeps the accumulated error bounded.
     """
     sizes = np.abs(values)
@@ -172,7 +153,7 @@ def _quantize(indices: Indices, values: Floats, split: Splitter) -> tuple[Floats
     sizes *= sent
     sizes /= np.maximum(peaks, _NORMAL_MIN)  # sums cannot overflow
     count = sent.sum(axis=1, dtype=np.float32)
-    larger = split(sizes, sent, count)
+    larger = split_outliers(sizes, sent, count)
     codes = (values < 0).view(np.uint8) * np.uint8(2) + larger
     if not sent.all():
         indices, codes = indices[sent], codes[sent]

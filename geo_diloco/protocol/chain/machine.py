@@ -186,8 +186,7 @@ class Chain:
         tail, entry = self._tail, event.entry
         if event.digest in tail or self.election.knows(event.digest):
             return []
-        rules = self.election.rules
-        if rules.policies.checks_reforms and isinstance(entry, Reform) and event.signer != rules.owner:
+        if isinstance(entry, Reform) and event.signer != self.election.rules.owner:
             return []
         self._repair.check_old_copy(event)
         if not tail.wants(entry, durable=self._durable_seq, floor=self._history.floor):
@@ -195,7 +194,7 @@ class Chain:
         is_newer_reform = tail.is_newer_reform(entry)
         if not is_newer_reform and not isinstance(entry, Found) and not self.election.knows(Digest(entry.header.prev)):
             return self._fill_gap()
-        if rules.policies.checks_reforms and self._bypasses_ledger(entry):
+        if self._bypasses_ledger(entry):
             return []
         tail.add(event.digest, entry)
         summary = summarize_entry(entry, event.digest, event.signer)
@@ -292,7 +291,7 @@ class Chain:
         """Fetch a damaged update again, unless a snapshot contains it."""
         outcome, election = self.handle_election_event(event, now), self.election
         entry = self._entry_of(event.digest)
-        if not election.rules.policies.repairs_lost_updates or not isinstance(entry, Commit):
+        if not isinstance(entry, Commit):
             return outcome
         is_needed = entry.header.seq > election.best.rank.seq and election.digest_at(entry.header.seq) == event.digest
         return [*outcome, KeepEntry(event.digest, entry.update)] if is_needed else outcome
@@ -436,9 +435,7 @@ class Chain:
     @property
     def is_stranded(self) -> bool:
         """Whether this learner or follower needs a chain base, because a reform abandoned all entries that it knows."""
-        election = self.election
-        may_strand = self.ledger.only is not None and election.rules.policies.follows_deep_reforms
-        return may_strand and election.stranded is not None
+        return self.ledger.only is not None and self.election.stranded is not None
 
     def _switch_to(self, after: Ledger) -> Outcome:
         """Replace the ledger with one that shares no known history with it, and download every fragment again."""
@@ -474,10 +471,8 @@ class Chain:
         """Roll back if the chain has moved to a reform that abandons durable entries. Nothing else can abandon them."""
         if moved.head.rank.lineage <= self.ledger.lineage:
             return []
-        fork = moved.fork
-        if self.election.rules.policies.follows_deep_reforms:
-            # A later term on the way to the reform may have moved the chain already.
-            fork = min(fork, self._history.last_shared(self.election.digest_at))
+        # A later term on the way to the reform may have moved the chain already.
+        fork = min(moved.fork, self._history.last_shared(self.election.digest_at))
         outcome = self._rewind(fork) if fork < self.ledger.seq else []
         if self._durable is not None and self.election.digest_at(self._durable.rank.seq) != self._durable.digest:
             self._durable = self.election.head_at(self.ledger.seq)

@@ -214,7 +214,7 @@ class Candidacy:
         per term, and not to the candidate that has had its vote in this term, so that one cannot block the others.
         """
         state, record = self._state, self._state.record
-        if not state.rules.policies.tolerates_slow_elections or self._yielded_in == record.term:
+        if self._yielded_in == record.term:
             return False
         own_rank = state.forks.best.rank
         for peer, offer in self._fresh_offers(now).items():
@@ -258,7 +258,7 @@ class Candidacy:
         state, roster = self._state, self._state.forks.best_roster
         missing = [each.elector.peer for each in self.seats(roster, None, now) if not each.here]
         needed = majority(len(roster)) - (len(roster) - len(missing))
-        if not state.rules.policies.warns_without_majority or not missing or needed <= 0 or state.forks.is_finished:
+        if not missing or needed <= 0 or state.forks.is_finished:
             self._warn_at = None
         elif self._warn_at is None:
             self._warn_at = MonoMs(now + WARN_AFTER_MS)
@@ -288,9 +288,7 @@ class Candidacy:
         self._request_votes()
 
     def _attempt_ms(self) -> int:
-        rules = self._state.rules
-        growth = min(self._backoff, ATTEMPT_GROWTH_MAX) if rules.policies.tolerates_slow_elections else 1
-        return growth * rules.vote_ms
+        return min(self._backoff, ATTEMPT_GROWTH_MAX) * self._state.rules.vote_ms
 
     def _request_votes(self) -> None:
         assert self.attempt is not None
@@ -315,7 +313,7 @@ class Candidacy:
         """
         attempt, state = self.attempt, self._state
         is_rival = attempt is not None and term == attempt.term and state.is_elector(rival)
-        if attempt is None or not is_rival or not state.rules.policies.tolerates_slow_elections:
+        if attempt is None or not is_rival:
             return
         attempt.rivals.add(rival)
         undecided = self._fresh_offers(now).keys() - attempt.rivals
@@ -326,8 +324,7 @@ class Candidacy:
         """End the current attempt, but keep its votes in case more arrive."""
         attempt = self.attempt
         self.give_up(reason)
-        if self._state.rules.policies.tolerates_slow_elections:
-            self._lapsed = attempt
+        self._lapsed = attempt
 
     def give_up(self, reason: Reason) -> None:
         """End the current attempt for good, if there is one, and double the backoff."""

@@ -138,8 +138,7 @@ class ElectorDuty:
         A standby without a seat keeps its promise, so that a sole elector which restarts resumes the run itself.
         """
         state = self._state
-        is_watching = state.rules.policies.detects_dead_syncer and state.has_seat()
-        return self.promise.holder if self.promise and is_watching else None
+        return self.promise.holder if self.promise and state.has_seat() else None
 
     def on_syncer_gone(self, syncer: PeerBoot, now: MonoMs) -> None:
         """Handle a refused dial. Once a later one confirms it, drop the promise and offer the vote (rule 8)."""
@@ -147,8 +146,7 @@ class ElectorDuty:
             return
         if self._refused_at is None:
             self._refused_at = now
-        is_confirmed = now - self._refused_at >= CONFIRM_DEATH_MS
-        if is_confirmed or not self._state.rules.policies.confirms_dead_syncer:
+        if now - self._refused_at >= CONFIRM_DEATH_MS:
             self.promise, self._last_append, self._hint, self._offer_at = None, None, None, MonoMs(0)
             self._released = syncer.peer, self._state.record.term
             self._state.note("election", Why.SYNCER_GONE(syncer.peer))
@@ -200,8 +198,7 @@ class ElectorDuty:
             to, until = self._uploading_to
             state = self._state
             outranks = state.is_elector(sender) and not state.is_elector(to)
-            has_priority = state.rules.policies.checks_sender_role and outranks
-            if to != sender and now < until and not has_priority:
+            if to != sender and now < until and not outranks:
                 return
         digests = self._state.forks.digests_after(need.points)
         if digests:

@@ -11,8 +11,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from itertools import pairwise
 
-from geo_diloco.manifest import CORE_REVISION, BranchId, Digest, PeerId, Seq, Term
-from geo_diloco.manifest.policies import policies_of
+from geo_diloco.manifest import BranchId, Digest, PeerId, Seq, Term
 from geo_diloco.protocol.ballots import NO_HEAD, EntryKind, EntrySummary, Head, Opened, Rank, Root, Roster
 from geo_diloco.protocol.election.validity import ParentState, why_not_next
 from geo_diloco.protocol.reasons import Reason, Why
@@ -60,9 +59,8 @@ class AddResult:
 class Forks:
     """The tree of known entries."""
 
-    def __init__(self, owner: PeerId, revision: int = CORE_REVISION) -> None:
+    def __init__(self, owner: PeerId) -> None:
         self._owner = owner
-        self._policies = policies_of(revision)
         self._nodes: dict[Digest, _Node] = {}
         self._by_position: dict[tuple[BranchId, Term, Seq], _Node] = {}
         self._terms: dict[tuple[BranchId, Term], Opened] = {}
@@ -257,7 +255,7 @@ class Forks:
         """
         if conflicting is None:
             return
-        if self._policies.forgets_old_conflicts and conflicting.head.rank[:2] < self.head.rank[:2]:
+        if conflicting.head.rank[:2] < self.head.rank[:2]:
             return
         conflicting.refused = True
         self._mark_incomplete(conflicting)
@@ -389,7 +387,7 @@ class Forks:
         waiting = [node]
         while waiting:
             each = waiting.pop()
-            if self._policies.repairs_lost_updates and each.entry.digest in self._snapshots:
+            if each.entry.digest in self._snapshots:
                 continue
             each.complete = False
             waiting += each.children

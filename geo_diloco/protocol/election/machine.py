@@ -135,7 +135,7 @@ class Election:
     @property
     def can_repair(self) -> bool:
         """Whether this peer asks learners for lost data and reports damage."""
-        return self._state.me.may_serve and self.rules.policies.repairs_lost_updates
+        return self._state.me.may_serve
 
     @property
     def first_missing(self) -> EntrySummary | None:
@@ -150,7 +150,7 @@ class Election:
     @property
     def exchanges_ballots(self) -> bool:
         """Whether an election needs this peer's connections. A standby without a seat can still be a candidate."""
-        return self.is_elector or (self._state.me.may_serve and self.rules.policies.elects_unseated_standbys)
+        return self.is_elector or self._state.me.may_serve
 
     @property
     def is_finished(self) -> bool:
@@ -205,7 +205,7 @@ class Election:
         """Record that a snapshot at this entry is on disk, so the updates up to the entry are no longer needed."""
         self._state.forks.add_snapshot(digest)
         self._state.update_held()
-        if self._tenure.service is not None and self.rules.policies.repairs_lost_updates:
+        if self._tenure.service is not None:
             self._tenure.service.update_durable()
 
     @property
@@ -249,7 +249,7 @@ class Election:
     @property
     def leave_ms(self) -> int:
         """The longest that this peer waits, when it leaves, to hand over and give up its seat."""
-        if not (self._state.me.may_serve and self.rules.policies.tolerates_slow_elections):
+        if not self._state.me.may_serve:
             return LEAVE_SEAT_MS
         return max(LEAVE_SEAT_MS, LEAVE_LEASES * self.rules.lease_ms)
 
@@ -441,7 +441,7 @@ class Election:
         if self._fence(event, now):
             return
         sender, ballot = event.sender, event.ballot
-        if event.may_serve or self._has_say(sender):
+        if event.may_serve or self._state.is_elector(sender):
             self._state.record_contact(sender, ballot, now)
         sender_boot = PeerBoot(sender, event.boot)
         match ballot:
@@ -576,12 +576,8 @@ class Election:
     def _on_refuse(self, sender: PeerId, refuse: Refuse, now: MonoMs) -> None:
         if refuse.reason == "branch":
             self._state.request_entries(sender, self._state.forks.points(), now)
-        elif self._candidacy.attempt is not None and self._has_say(sender):
+        elif self._candidacy.attempt is not None and self._state.is_elector(sender):
             self._candidacy.reason = Why.VOTE_REFUSED(sender, refuse.detail)
-
-    def _has_say(self, sender: PeerId) -> bool:
-        """Whether the election takes notice of a peer that cannot serve."""
-        return self._state.is_elector(sender) or not self.rules.policies.checks_sender_role
 
     # -- entries --------------------------------------------------------------------------------------------------
 

@@ -14,10 +14,8 @@ from geo_diloco.protocol.ballots import ELECTORS_MAX, Ack, Append, Elector, Entr
 from geo_diloco.protocol.election import lease
 from geo_diloco.protocol.election.events import DurableReached, SealRoster, ServiceBegan
 from geo_diloco.protocol.election.lease import Acker
-from geo_diloco.protocol.election.legacy_roster import LegacyRosterInputs, next_legacy_roster
 from geo_diloco.protocol.election.planner import RosterPlanner
 from geo_diloco.protocol.election.reachability import Reachability
-from geo_diloco.protocol.election.roster import RosterPlan
 from geo_diloco.protocol.election.state import LEAVE_SEAT_MS, ElectionState, earliest
 from geo_diloco.protocol.events import HandoverAsked, StandbyDialled
 from geo_diloco.protocol.reasons import Reason, Text, Why, all_of
@@ -49,7 +47,6 @@ class Service:
         """The time and the durable seq at each recent roster check."""
         self._pending_since: MonoMs | None = None
         self._ackers: dict[PeerId, Acker] = {}
-        self._is_legacy = not state.rules.policies.plans_roster
         self._planner = RosterPlanner(state, self._ackers, self._append_to, now)
         self._is_roster_due = False
         self._heartbeat_at = now
@@ -123,7 +120,7 @@ class Service:
         echoed = min(ack.sent_at, now)
         rules = self._state.rules
         is_first_answer = acker.sent_at is None or echoed > acker.sent_at
-        if is_first_answer and rules.policies.tolerates_slow_elections:
+        if is_first_answer:
             acker.record_lag(now - echoed, now, rules.lease_ms)
         if acker.sent_at is None or echoed >= acker.sent_at:
             if ack.exits_in_ms is not None and acker.exits_at is None and self._state.is_elector(sender):
@@ -158,10 +155,10 @@ class Service:
         if acker.elector.address != elector.address:
             acker.reach = Reachability()
         acker.elector, acker.heard_at = elector, now
-        if elector.address and not self._is_legacy:
+        if elector.address:
             acker.reach.dial_if_due(self._state, elector, now)
         if len(self._ackers) > ACKERS_MAX:
-            kept = () if self._is_legacy else self.heartbeat_targets(now)
+            kept = self.heartbeat_targets(now)
             others = [peer for peer in self._ackers if not self._state.is_elector(peer) and peer not in kept]
             del self._ackers[others[0]]
         return acker
@@ -219,8 +216,6 @@ class Service:
         others = [acker for acker in self._ackers.values() if acker.heard_at >= cutoff]
         others = [acker for acker in others if acker.elector.peer not in electors]
         others.sort(key=lambda acker: (acker.first_heard, acker.elector.peer))
-        if self._is_legacy:
-            return electors + [acker.elector.peer for acker in others[:SPARE_PEERS_MAX]]
         others = [acker for acker in others if acker.exits_at is None]
         standbys = sorted((each for each in others if each.elector.address), key=lambda each: each.reach.ok is False)
         hosts = {each.host for each in (*state.forks.roster, *(acker.elector for acker in standbys))}
@@ -241,9 +236,7 @@ class Service:
         Without a lease so far, the term counts as beginning with one, because the electors may have to connect and
         fetch the `open` entry before they can acknowledge it. That only delays stepping down.
         """
-        rules = self._state.rules
-        grace_ms = rules.lease_ms if rules.policies.tolerates_slow_elections else 0
-        earliest_end = MonoMs(self._began_at + grace_ms)
+        earliest_end = MonoMs(self._began_at + self._state.rules.lease_ms)
         until = self.lease_until(now)
         return earliest_end if until is None else max(earliest_end, until)
 
@@ -275,39 +268,18 @@ class Service:
 
     def _plan_roster(self, now: MonoMs) -> None:
         """Plan the next roster change. During a change this runs after every event, so that the change ends quickly."""
-        self._is_roster_due = not self._is_legacy
-        why_not = Why.SEALING() if self._is_roster_requested else self.why_not_roster(now)
-        if self._is_legacy:
-            roster = next_legacy_roster(self._legacy_inputs(now)) if why_not is None else None
-            plan = RosterPlan(roster, why_not or Why.LEGACY_ROSTER())
-        elif why_not is not None or self._is_sealing or self._state.forks.is_finished:
+        self._is_roster_due = True
+        is_blocked = self._is_roster_requested or self.why_not_roster(now) is not None
+        if is_blocked or self._is_sealing or self._state.forks.is_finished:
             return
-        else:
-            plan = self._planner.plan(self._qualified_peers(now), self.durable_seq, now)
-            self._is_roster_due = plan.roster is not None or self._planner.probed_at is not None
-            if plan.roster is not None:
-                self._state.note("electors", plan.reason)
+        plan = self._planner.plan(self._qualified_peers(now), self.durable_seq, now)
+        self._is_roster_due = plan.roster is not None or self._planner.probed_at is not None
         unreachable = (Why.STANDBY_UNREACHABLE(each.peer, each.address) for each in self.unreachable(now))
         self.roster_reason = all_of(plan.reason, *islice(unreachable, SPARE_PEERS_MAX))
         if plan.roster is not None:
+            self._state.note("electors", plan.reason)
             self._is_roster_requested = True
             self._state.emit(SealRoster(self.term, plan.roster))
-
-    def _legacy_inputs(self, now: MonoMs) -> LegacyRosterInputs:
-        state = self._state
-        others = [elector for elector in state.forks.roster if not state.is_me(elector)]
-        gone = [each for each in others if self._current_enrolment(each) not in (None, each.enrolment)]
-        gone += [e for e in state.forks.roster if e.peer == state.seat.peer and not state.is_me(e)]
-        quiet = [each for each in others if now - self._heard_at(each) >= state.rules.silent_ms]
-        return LegacyRosterInputs(
-            roster=state.forks.roster,
-            syncer=state.seat,
-            standbys=self._qualified_peers(now),
-            silent=tuple(sorted(quiet, key=self._heard_at)),
-            gone=tuple(gone),
-            wanted=state.rules.electors_wanted,
-            one_machine=state.rules.one_machine,
-        )
 
     def seats(self, now: MonoMs) -> tuple[SeatStatus, ...]:
         """Return each elector's status."""
@@ -338,14 +310,6 @@ class Service:
         heard_ms = now - acker.heard_at
         is_online = heard_ms < self._state.rules.lease_ms
         return SeatStatus(elector=elector, heard_ms=heard_ms, here=is_online, stored_seq=acker.acked)
-
-    def _current_enrolment(self, elector: Elector) -> str | None:
-        acker = self._ackers.get(elector.peer)
-        return None if acker is None else acker.elector.enrolment
-
-    def _heard_at(self, elector: Elector) -> MonoMs:
-        acker = self._ackers.get(elector.peer)
-        return self._began_at if acker is None else acker.heard_at
 
     def _qualified_peers(self, now: MonoMs) -> tuple[Elector, ...]:
         """Return the peers that may be added to the roster, longest-known first (rule 22).
@@ -394,7 +358,7 @@ class Service:
             return False
         is_online = self._state.expects_answer(acker.heard_at, now, acker.lag_ms)
         is_ready = acker.reach.ok and acker.exits_at is None and is_online
-        return bool(acker.elector.address if self._is_legacy else is_ready) and self._has_recent_ack(acker, now)
+        return bool(is_ready) and self._has_recent_ack(acker, now)
 
     def begin_handover(self, asked: HandoverAsked, now: MonoMs) -> None:
         """Start a handover if a suitable standby is online. Commits wait until it completes or is abandoned."""

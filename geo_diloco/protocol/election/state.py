@@ -9,8 +9,7 @@ from __future__ import annotations
 from collections import deque
 from dataclasses import dataclass, replace
 
-from geo_diloco.manifest import CORE_REVISION, BranchId, MonoMs, PeerId, Term
-from geo_diloco.manifest.policies import Policies, policies_of
+from geo_diloco.manifest import BranchId, MonoMs, PeerId, Term
 from geo_diloco.protocol.ballots import (
     NO_RANK,
     Ack,
@@ -62,11 +61,6 @@ class ElectionRules:
     electors_wanted: int = 5
     one_machine: bool = False
     """Whether several electors may share a host."""
-    revision: int = CORE_REVISION
-
-    @property
-    def policies(self) -> Policies:
-        return policies_of(self.revision)
 
     @property
     def promise_ms(self) -> int:
@@ -83,14 +77,10 @@ class ElectionRules:
     @property
     def vote_ms(self) -> int:
         """How long a vote is given at first. It takes two writes to disk and a round trip."""
-        if not self.policies.tolerates_slow_elections:
-            return VOTE_MS_MIN
         return max(VOTE_MS_MIN, self.lease_ms // 2)
 
     def stretched(self, limit_ms: int) -> int:
         """Return a time limit that suits the default lease, lengthened in proportion if this run's lease is longer."""
-        if not self.policies.tolerates_slow_elections:
-            return limit_ms
         return max(limit_ms, limit_ms * self.lease_ms // DEFAULT_LEASE_MS)
 
 
@@ -141,7 +131,7 @@ class ElectionState:
     def __init__(self, me: ElectionIdentity, rules: ElectionRules, record: VoteRecord | None, jitter: int) -> None:
         self.me = me
         self.rules = rules
-        self.forks = Forks(rules.owner, rules.revision)
+        self.forks = Forks(rules.owner)
         self.jitter = Jitter(jitter)
         self.record = record or VoteRecord(
             branch=BranchId(""),
@@ -207,8 +197,7 @@ class ElectionState:
         to answer could not renew a lease anyway.
         """
         has_failed = self.record.term > self.forks.head.rank.term + 1
-        grows = has_failed and self.rules.policies.tolerates_slow_elections
-        return 2 * self.rules.vote_ms if grows else self.rules.vote_ms
+        return 2 * self.rules.vote_ms if has_failed else self.rules.vote_ms
 
     # -- vote record ----------------------------------------------------------------------------------------------
 

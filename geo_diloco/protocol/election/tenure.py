@@ -119,8 +119,7 @@ class Tenure:
             self.service.release(to, now)
         self.end(Why.BRANCH_REPLACED(branch))
         self._candidacy.give_up(Why.OTHER_BRANCH())
-        if self._state.rules.policies.ends_handover_at_reform:
-            self._sent_release = None
+        self._sent_release = None
 
     def on_unconnected_reform(self, reform: EntrySummary, now: MonoMs) -> None:
         """Handle a later reform whose parent entry this peer lacks.

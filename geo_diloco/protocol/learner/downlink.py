@@ -43,10 +43,9 @@ class _ByteCounts:
 class Downlink:
     """Measures the download rate for the syncer's pacing, status reports and a warning."""
 
-    def __init__(self, ledger: Ledger, *, pools_rates: bool = False) -> None:
+    def __init__(self, ledger: Ledger) -> None:
         self._ledger = ledger
-        self._pools_rates = pools_rates
-        self._downloads: deque[tuple[int, int]] = deque(maxlen=POOLED_DOWNLOADS if pools_rates else 1)
+        self._downloads: deque[tuple[int, int]] = deque(maxlen=POOLED_DOWNLOADS)
         """The bytes and milliseconds of the last downloads."""
         self._waiting: dict[Digest, Commit] = {}
         """The commits whose updates are not downloaded yet, by entry digest."""
@@ -172,7 +171,7 @@ class Downlink:
         """Whether the waiting commits left out most learners, and not only this one."""
         left_out = sum(len(commit.left_out) for commit in self._waiting.values())
         merged = sum(len(commit.participants) for commit in self._waiting.values())
-        return self._pools_rates and left_out > max(merged, len(self._waiting))
+        return left_out > max(merged, len(self._waiting))
 
     def describe(self, codec_down: CodecSpec) -> Text:
         """Explain that the link cannot keep up. Empty if it can."""

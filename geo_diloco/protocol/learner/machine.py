@@ -166,7 +166,7 @@ class LearnerMachine:
         """How much larger than a dense one each fragment's carry may be, because its last sample was sparse."""
         self.uploads = Uploads()
         self._uplink = Uplink(rules, ledger)
-        self.downlink = Downlink(ledger, pools_rates=rules.policies.pools_download_rates)
+        self.downlink = Downlink(ledger)
         self.limit = Limit()
         self._reported_backlog: Backlog | None = None
         self._adoptions = Adoptions(peer, ledger)
@@ -243,8 +243,7 @@ class LearnerMachine:
         self._shares.welcomed()
         self._loader_is_stale = True
         effects += self.report_shares()
-        reports_speed = self._rules.policies.reports_speed_on_welcome and self._step_time_us > 0
-        if self._activity != "training" or reports_speed or self._workload is not None:
+        if self._activity != "training" or self._step_time_us > 0 or self._workload is not None:
             effects += self._send_if_connected(self._progress())
         for account in self.accounts:
             if account.undecided is not None and account.undecided.contribution is not None:
@@ -294,8 +293,7 @@ class LearnerMachine:
     def _send(self, message: Message) -> Send:
         assert self._syncer is not None
         # After a reform, the ledger stays on the old branch until an entry of the new one is durable.
-        branch = self._branch if self._rules.policies.follows_deep_reforms else self._ledger.branch
-        return Send(self._syncer, branch, self._term, message)
+        return Send(self._syncer, self._branch, self._term, message)
 
     def _send_if_connected(self, message: Message) -> list[Effect]:
         return [self._send(message)] if self._syncer is not None else []
@@ -471,7 +469,7 @@ class LearnerMachine:
         if not self._uplink.skips_round((self.step - sampled_at) * self.uploads.num_receivers):
             return False
         is_overdue = self.step - self._opened_at[fragment] >= self._interval_steps()
-        return not (is_overdue and self._rules.policies.answers_overdue_rounds)
+        return not is_overdue
 
     def sample_taken(self, event: SampleTaken) -> list[Effect]:
         request = self._sampling.pop(event.fragment, None)
@@ -484,13 +482,13 @@ class LearnerMachine:
         self._sampled_at[event.fragment] = event.step
         base, version = self._adoptions.heads[event.fragment].base, account.adopted_version
         newest = self._adoptions.rebase_target(event.fragment)
-        may_rebase = self._rules.policies.rebases_long_steps and self._sync.kappa > 0 and not self._sync.lockstep
+        may_rebase = self._sync.kappa > 0 and not self._sync.lockstep
         if may_rebase and newest.version - version > self._sync.staleness_max // 2:
             # One step outlasted many rounds. The work is carried to the newest version at this same boundary.
             base, version = newest.base, newest.version
         codec, last_step = self._encoding_of(account, event.step)
         draft = account.draft(ContributionId(self._peer, event.fragment, base, last_step), version, request, event)
-        if self._rules.policies.widens_carry_cap and not self._sync.lockstep:
+        if not self._sync.lockstep:
             self._carry_factors[event.fragment] = 1 / sent_share(codec) ** 2
         self._encoding[event.fragment] = _PendingSample(draft, codec)
         return self._send_if_connected(Sampled(round=request.round, fragment=event.fragment, attempt=request.attempt))
@@ -502,7 +500,7 @@ class LearnerMachine:
         """
         codec = self._uplink.take_codec(self._rules_in_force())
         has_carry = self._sync.kappa > 0 and not self._sync.lockstep
-        counts_share = self._rules.policies.counts_sparse_share and self.limit.syncer_takes_dense and has_carry
+        counts_share = self.limit.syncer_takes_dense and has_carry
         if codec.name != "sparse" or not counts_share:
             return codec, step
         last_step = min(step, account.first_step + steps_sent(step - account.first_step, codec))
@@ -554,7 +552,7 @@ class LearnerMachine:
         if event.collector is not None:
             return self._upload_to_syncer_instead(event, event.collector)
         note = Note("upload", Why.UPLOAD_FAILED(event.blob.digest, event.reason, event.cause), "warning")
-        if self._rules.policies.expects_decided_uploads and event.cause == "not_announced":
+        if event.cause == "not_announced":
             note = replace(note, level="debug")  # usual after a restart: the work was decided meanwhile
         self.uploads.finished(event)
         return [note, *self._next_upload()]
@@ -610,7 +608,7 @@ class LearnerMachine:
             return []
         if self._adoptions.is_committed(message.id):
             return []  # the chain outranks a refusal
-        if self._rules.policies.finishes_abandoned_merges and self._adoptions.is_merging(account.fragment):
+        if self._adoptions.is_merging(account.fragment):
             return []
         blob = undecided.contribution.blob
         dropped = account.refuse()
@@ -624,7 +622,7 @@ class LearnerMachine:
             text = Why.WORK_DROPPED(account.fragment, message.reason)
             note = Note("rejected", text, "warning" if self._rejections.bit_count() == 1 else "debug")
             return [*dropped, DiscardWork(account.fragment), ForgetBlob(blob), note, *self._next_upload()]
-        is_routine = self._rules.policies.closes_runs and code_of(message.reason) == Why.SUPERSEDED.name
+        is_routine = code_of(message.reason) == Why.SUPERSEDED.name
         note = Note(
             "contribution", Why.WORK_CARRIED(account.fragment, message.reason), "debug" if is_routine else "info"
         )
@@ -644,9 +642,8 @@ class LearnerMachine:
         undecided = self.accounts[step.fragment].undecided
         contribution = None if undecided is None else undecided.contribution
         # The budget of a closing run already counts on the whole carry.
-        keeps_all = self.limit.is_closing and self._rules.policies.closes_with_all_work
-        carry_factor = inf if keeps_all else self._carry_factors.get(step.fragment, 1.0)
-        if contribution is not None and self._rules.policies.carries_late_steps and not self._sync.lockstep:
+        carry_factor = inf if self.limit.is_closing else self._carry_factors.get(step.fragment, 1.0)
+        if contribution is not None and not self._sync.lockstep:
             carry_factor *= self._lateness(contribution, step)
         return self._adoptions.reached(step, contribution, carry_factor)
 
@@ -713,7 +710,7 @@ class LearnerMachine:
 
     def _warn_if_behind(self) -> list[Effect]:
         rates = self.downlink.take_warning(len(self.accounts))
-        if rates is None or not self._rules.policies.excuses_lagging_learners:
+        if rates is None:
             return []
         return [Note("downlink", self.downlink.warning(rates), "warning")]
 
@@ -784,7 +781,7 @@ class LearnerMachine:
 
     def _progress(self) -> Progress:
         self._reported_backlog = self._backlog()
-        reports_downloads = self.limit.syncer_sets_limits and self._rules.policies.ends_overload_promptly
+        reports_downloads = self.limit.syncer_sets_limits
         return Progress(
             step=self.step,
             tokens=self.tokens,

@@ -14,9 +14,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from math import ceil, sqrt
 
-from geo_diloco.manifest import CORE_REVISION, CodecSpec, FragmentId, MonoMs, RunRules
+from geo_diloco.manifest import CodecSpec, FragmentId, MonoMs, RunRules
 from geo_diloco.manifest.codecs import CODECS, SCALE_MILLIBITS, kept_per_block, sparse_millibits
-from geo_diloco.manifest.policies import policies_of
 from geo_diloco.protocol.chain.ledger import Ledger
 from geo_diloco.protocol.events import UploadDone
 from geo_diloco.protocol.messages import BlobRef, Contribution
@@ -53,11 +52,10 @@ class LinkEstimate:
     """The mean number of elements in a fragment."""
     measured: Mapping[CodecSpec, int] = field(default_factory=dict)
     """The measured size of an element for each codec used so far, in thousandths of a bit."""
-    revision: int = CORE_REVISION
 
     def upload_ms(self, codec: CodecSpec) -> int:
         """Return the estimated time to upload an average fragment with this codec."""
-        millibits = self.measured.get(codec) or typical_millibits(codec, self.revision)
+        millibits = self.measured.get(codec) or typical_millibits(codec)
         return -(-self.num_elements * millibits // (8 * self.bytes_per_s))
 
     @property
@@ -117,11 +115,10 @@ def _loss(codec: CodecSpec) -> tuple[int, int]:
     return list(CODECS).index(codec.name), -kept_per_block(codec.density) if codec.name == "sparse" else codec.block
 
 
-def typical_millibits(codec: CodecSpec, revision: int = CORE_REVISION) -> int:
+def typical_millibits(codec: CodecSpec) -> int:
     """Return the typical encoded size of an element, in thousandths of a bit."""
     if codec.name == "sparse":
-        splits_outliers = policies_of(revision).splits_sparse_outliers
-        return sparse_millibits(codec.density) if splits_outliers else sparse_millibits(codec.density, 2.0)
+        return sparse_millibits(codec.density)
     row = CODECS[codec.name]
     return row.millibits + (SCALE_MILLIBITS // codec.block if row.qmax else 0)
 
@@ -191,7 +188,7 @@ class Uplink:
     """Measures upload rates and frame sizes."""
 
     def __init__(self, rules: RunRules, ledger: Ledger) -> None:
-        self._sync, self._revision = rules.sync, rules.revision
+        self._sync = rules.sync
         self._ledger = ledger
         self._choice: CodecChoice | None = None
         self._millibits: dict[CodecSpec, int] = {}
@@ -232,7 +229,7 @@ class Uplink:
         self._encode_delay_ms = moving_average(self._encode_delay_ms or None, max(1, now - requested_at))
         elements = self._ledger.num_elements[contribution.id.fragment]
         millibits = -(-8000 * contribution.blob.size // max(1, elements))
-        if self._expects_empty and EMPTY_FACTOR * millibits < typical_millibits(codec, self._revision):
+        if self._expects_empty and EMPTY_FACTOR * millibits < typical_millibits(codec):
             self._empty[contribution.id.fragment] = contribution.blob
             return
         self._millibits[codec] = moving_average(self._millibits.get(codec), millibits)
@@ -248,14 +245,10 @@ class Uplink:
         """
         if event.bytes_per_s <= 0 or event.blob in self._empty.values():
             return
-        if not policies_of(self._revision).pools_upload_rates:
-            self.bytes_per_s = moving_average(self.bytes_per_s or None, event.bytes_per_s)
-            return
         count = max(RATE_UPLOADS_MIN, len(self._ledger.num_elements))
-        if policies_of(self._revision).ends_overload_promptly:
-            self._forget_congestion(event, count)
+        self._forget_congestion(event, count)
         self._to_all.add(event, count)
-        if event.collector is None and policies_of(self._revision).ignores_slow_receivers:
+        if event.collector is None:
             self._to_syncer.add(event, count)
         self.bytes_per_s = max(self._to_all.bytes_per_s, self._to_syncer.bytes_per_s)
 
@@ -334,7 +327,6 @@ class Uplink:
             interval_ms=interval_us // 1000,
             num_elements=sum(self._ledger.num_elements) // num_fragments,
             measured=self._millibits,
-            revision=self._revision,
         )
 
     def _upload_and_interval_ms(self) -> tuple[int, int]:

@@ -24,14 +24,10 @@ CHANGES_KEPT = 8
 class Auditor:
     """Runs one audit at a time. No round waits for it: a finding applies to the learner's later work."""
 
-    def __init__(
-        self, is_live: Callable[[PeerId], bool], progress: Callable[[], float], *, is_legacy: bool, rests: bool
-    ) -> None:
-        """`is_legacy` selects the rules before core revision 3, for old tapes. `rests` is a policy too."""
+    def __init__(self, is_live: Callable[[PeerId], bool], progress: Callable[[], float]) -> None:
         self._progress = progress
-        self._rests = rests
         self._rest = Rest()
-        self._is_live, self._is_legacy = is_live, is_legacy
+        self._is_live = is_live
         self._number = 0
         self._began = self._next_at = 0
         self._pending: list[tuple[PeerId, Conduct]] = []
@@ -48,9 +44,7 @@ class Auditor:
 
         def waited(delta: DeltaEvidence) -> int:
             each = conduct[delta.peer]
-            is_urgent = (
-                each.is_unusual or each.passes_needed or each.probation or (each.is_opposed and not self._is_legacy)
-            )
+            is_urgent = each.is_unusual or each.passes_needed or each.probation or each.is_opposed
             return (self._number - each.audited) * (UNUSUAL_PRIORITY if is_urgent else 1)
 
         chosen = sorted(deltas, key=waited, reverse=True)[:INPUTS_MAX]
@@ -71,9 +65,8 @@ class Auditor:
 
         With `is_unanimous`, take the mildest result. In a large fleet, two liars are now and then drawn together.
         """
-        if self._rests:
-            pauses_ms = [min(each.paused_ms, now - self._began) for each in results]
-            self._rest = Rest.after(pauses_ms, now, self._progress())
+        pauses_ms = [min(each.paused_ms, now - self._began) for each in results]
+        self._rest = Rest.after(pauses_ms, now, self._progress())
         self._conclude(results, now, is_trusted=False, combine=min if is_unanimous else median_low)
 
     def _conclude(
@@ -102,7 +95,7 @@ class Auditor:
             del changes[next(iter(changes))]
         compared = [peer for peer, _ in pending]
         if len(compared) == 1:
-            compared = [peer for peer in changes if self._is_legacy or self._is_live(peer)]
+            compared = [peer for peer in changes if self._is_live(peer)]
         for peer, conduct in pending:
             others = [changes[other] for other in compared if other != peer]
             if others:
@@ -110,7 +103,8 @@ class Auditor:
                 harm = max(0.0, changes[peer] - OTHERS_FACTOR * max(0.0, median))
                 conduct.harm += (harm - conduct.harm) / 2
                 conduct.lowers_loss = changes[peer] < min(0.0, median)
-                conduct.raised_loss_before, conduct.raises_loss = conduct.raises_loss and not self._is_legacy, harm > 0
+                conduct.raised_loss_before = conduct.raises_loss
+                conduct.raises_loss = harm > 0
                 conduct.probation = conduct.probation if conduct.raises_loss else 0
                 conduct.bad_grades_left, conduct.audited = STRIKES_PER_AUDIT, self._number
         self._number += 1

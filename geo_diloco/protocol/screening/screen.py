@@ -70,21 +70,12 @@ class Screen:
     ) -> None:
         """`rate` returns a learner's claimed token rate, or 0 if it is not live."""
         self._ledger, self._standings, self._rate = ledger, standings, rate
-        self._is_legacy = not rules.policies.screens_against_live_peers
-        """Whether to use the rules of old tapes, which compare with learners that have left and ignore the chain's
-        norms.
-        """
         self._has_unlike_data = rules.unlike_data
         self._is_script_run = rules.script is not None
         self.set_interval(rules)
         self.fragments: defaultdict[FragmentId, FragmentEvidence] = defaultdict(FragmentEvidence)
         self.conduct: dict[PeerId, Conduct] = {}
-        self.auditor = Auditor(
-            lambda peer: rate(peer) > 0,
-            lambda: self._ledger.progress,
-            is_legacy=self._is_legacy,
-            rests=rules.policies.rests_learners,
-        )
+        self.auditor = Auditor(lambda peer: rate(peer) > 0, lambda: self._ledger.progress)
         self._signals: deque[bool] = deque(maxlen=SIGNALS_KEPT)
 
     def set_interval(self, rules: RunRules) -> None:
@@ -96,15 +87,15 @@ class Screen:
             return
         fragment, peer = claim.id.fragment, claim.id.peer
         rollback = self._ledger.heads[fragment].rollback
-        if not self._is_legacy and self.fragments[fragment].rollback != rollback:
+        if self.fragments[fragment].rollback != rollback:
             self.fragments[fragment] = FragmentEvidence(rollback, self._ledger.lengths.get(fragment, ()))
         self.fragments[fragment].add(claim, event)
-        is_suspect = not self._is_legacy and self._standings.is_suspect(peer)
+        is_suspect = self._standings.is_suspect(peer)
         self.conduct.setdefault(peer, Conduct(probation=PROBATION_AUDITS if is_suspect else 0))
 
     def lacks_comparison(self, fragment: FragmentId) -> bool:
         """Whether a round should wait for more deltas, because nothing is known of the fragment yet."""
-        return not self._is_legacy and self.fragments[fragment].lacks_comparison
+        return self.fragments[fragment].lacks_comparison
 
     def forget(self, peer: PeerId) -> None:
         """Clear the findings against a pardoned learner."""
@@ -140,7 +131,7 @@ class Screen:
             conduct, has_record = self.conduct[delta.peer], standings.has_record(delta.peer)
             rate = self._rate(delta.peer)
             is_exempt = 0 < rate < minor_rate or (has_record and _is_only(delta, current.recorded))
-            is_first_or_last = not self._is_legacy and (delta.is_first or rate == 0)
+            is_first_or_last = delta.is_first or rate == 0
             grade, reason = conduct.judge(
                 delta, majority, has_record=has_record, is_exempt=is_exempt, is_first_or_last=is_first_or_last
             )
@@ -183,12 +174,12 @@ class Screen:
         """Record which learners have left, drop the evidence of those that left long ago, and return the rest."""
         in_round = frozenset(peers)
         known = evidence.advance(lambda peer: self._rate(peer) > 0 or peer in in_round)
-        for each in () if self._is_legacy else known:
+        for each in known:
             each.has_left |= self._rate(each.peer) == 0 and each.peer not in in_round
         self.conduct = {
             peer: each
             for peer, each in self.conduct.items()
-            if any(kept.get(peer) for kept in self.fragments.values()) or (not self._is_legacy and self._rate(peer))
+            if any(kept.get(peer) for kept in self.fragments.values()) or self._rate(peer)
         }
         return known
 

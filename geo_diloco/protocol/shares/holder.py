@@ -25,7 +25,7 @@ class ShareHolder:
     """The shares of one learner. It asks for none until its data loader first calls `read`."""
 
     def __init__(self, rules: RunRules) -> None:
-        is_large = rules.policies.leases_minutes and rules.leased_shares >= LARGE_SHARES
+        is_large = rules.leased_shares >= LARGE_SHARES
         least_ms = LARGE_RESERVE_MS if is_large else RESERVE_MS
         self._reserve_ms = max(least_ms, round(RESERVE_ELECTIONS * rules.election.lease_seconds * 1000))
         self._cursors: dict[int, int] = {}

@@ -39,8 +39,6 @@ class AuditPanel:
         self._asked_at = now
         self._results = []
         self._awaited = {each.peer: each for each in candidates[:EVALUATORS_MAX]}
-        for member in self._awaited.values():
-            member.last_audit = self._number
         return dict.fromkeys(self._awaited, self.request)
 
     def reported(self, member: Member, report: AuditReport, now: MonoMs) -> None:

@@ -98,7 +98,7 @@ def within_leads(
     One learner loses nothing by training alone. A limit at which a schedule ends must be the end of the learner's part.
     """
     rates = {member.peer: cadence.rate(member.pace) for member in learners if member.step_time_us > 0}
-    if len(rates) < 2 or schedules_end_at_limits(rules) or not rules.policies.bounds_lead:
+    if len(rates) < 2 or schedules_end_at_limits(rules):
         return limits
     interval_ms = rules.sync.interval_steps * (cadence.step_us or 0) // 1000
     shortest_ms = max(interval_ms, LEAD_REPORTS * progress_every_ms(learners=len(learners)))

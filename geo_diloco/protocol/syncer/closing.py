@@ -79,7 +79,7 @@ class Closing:
         self._membership = membership
         self._inbox = inbox
         self._rounds = rounds
-        self.is_on = rounds.rules.policies.closes_runs and not rounds.rules.sync.lockstep
+        self.is_on = not rounds.rules.sync.lockstep
         self._sweep: _ClosingSweep | None = None
         self._num_early = 0
         self._tokens_at_resume: int | None = None
@@ -125,7 +125,7 @@ class Closing:
         self._num_early = 0
 
     def moved(self, now: MonoMs) -> None:
-        if self._sweep is not None and self._rounds.rules.policies.closes_with_all_work:
+        if self._sweep is not None:
             self._sweep.moved_at = now
 
     def missing_work(self) -> list[Effect]:
@@ -133,7 +133,7 @@ class Closing:
 
         A volunteer that is gone was not counted on, and others have trained in its place.
         """
-        if not (self.is_on and self._rounds.rules.policies.closes_with_all_work):
+        if not self.is_on:
             return []
         members = self._membership.all()
         gone = self._membership.volunteers_among(each.peer for each in members if not each.connected)
@@ -226,9 +226,7 @@ class Closing:
             return False
         steps = member.step - member.delivered_step
         has_missed_rounds = steps > GIVE_UP_INTERVALS * self._rounds.rules.sync.interval_steps
-        is_uploading = (
-            self._rounds.rules.policies.closes_with_all_work and self._inbox.uploading(member.peer) is not None
-        )
+        is_uploading = self._inbox.uploading(member.peer) is not None
         if has_missed_rounds and steps * member.step_time_us > 1000 * limit_ms and not is_uploading:
             return False
         if member.is_waiting or member.is_evaluating or not member.is_active:
@@ -252,7 +250,7 @@ class Closing:
         """
         rules = self._rounds.rules
         remaining = self._remaining_tokens(reporting)
-        if remaining <= 0 or not schedules_end_at_limits(rules) or not rules.policies.steadies_script_limits:
+        if remaining <= 0 or not schedules_end_at_limits(rules):
             return remaining
         return remaining + sum(merged_unreported_tokens(member, self._ledger.num_elements) for member in reporting)
 

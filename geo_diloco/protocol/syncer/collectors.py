@@ -144,17 +144,16 @@ class Collectors:
     def _drop_overdue(self, now: MonoMs) -> list[Effect]:
         """Drop the collectors whose merge, or whose whole round, has exceeded its time limit."""
         overdue = {each.collector for each in self._merges.values() if each.until and now >= each.until}
-        if self._rounds.rules.policies.tries_collectors:
-            waits = self._count_waits(now)
-            for peer in sorted(set(self._inbox.collector_of.values())):
-                load = self._load_of(peer)
-                patience_ms = self._trials.patience_ms(load, waits[None]) + CHECK_MS
-                is_first_trial = self._runs_trials and not self._trials.has_kept_up(peer)
-                if not is_first_trial or load.interval_ms == 0:
-                    patience_ms += self._lease_ms
-                if peer in overdue or waits[peer] > patience_ms:
-                    self._trials.timed_out(peer, waits[peer], load, now)
-                    overdue.add(peer)
+        waits = self._count_waits(now)
+        for peer in sorted(set(self._inbox.collector_of.values())):
+            load = self._load_of(peer)
+            patience_ms = self._trials.patience_ms(load, waits[None]) + CHECK_MS
+            is_first_trial = self._runs_trials and not self._trials.has_kept_up(peer)
+            if not is_first_trial or load.interval_ms == 0:
+                patience_ms += self._lease_ms
+            if peer in overdue or waits[peer] > patience_ms:
+                self._trials.timed_out(peer, waits[peer], load, now)
+                overdue.add(peer)
         return [effect for peer in sorted(overdue) for effect in self._drop(peer, Why.COLLECTOR_TIMED_OUT(), now)]
 
     def _count_waits(self, now: MonoMs) -> Counter[ServerId]:
@@ -193,7 +192,7 @@ class Collectors:
     @property
     def _runs_trials(self) -> bool:
         """Whether collectors earn their fragments. In lockstep they cannot, because fragments must not move."""
-        return self._rounds.rules.policies.tries_collectors and not self._rounds.rules.sync.lockstep
+        return not self._rounds.rules.sync.lockstep
 
     def slow_standbys(self) -> tuple[SlowStandby, ...]:
         """Return the connected standbys that have lost fragments because they were too slow."""
@@ -299,7 +298,7 @@ class Collectors:
 
     def _measure(self, round_: Round, server: ServerId, now: MonoMs) -> list[Effect]:
         """Time a round from its last sample on, and plan anew if that changes its collector's limit."""
-        if not self._rounds.rules.policies.tries_collectors or not round_.sampled:
+        if not round_.sampled:
             return []
         began_at = max(round_.opened_at + max(round_.sampled.values()), self._moved_at.get(round_.fragment, 0))
         if server is None:
@@ -333,8 +332,8 @@ class Collectors:
         elements = sum(self._ledger.num_elements[each.fragment] * (len(each.inputs) + STEP_DELTAS) for each in running)
         allowed_ms = self._lease_ms + elements // ELEMENTS_PER_MS
         allowed_ms += 0 if collector in self._has_merged else FIRST_MERGE_MS
-        if self._rounds.rules.policies.tries_collectors:  # it may first have to download the fragment's last update
-            allowed_ms += self._trials.patience_ms(self._load_of(collector), syncer_waited_ms=0)
+        # It may first have to download the fragment's last update.
+        allowed_ms += self._trials.patience_ms(self._load_of(collector), syncer_waited_ms=0)
         self._merges[fragment] = _RemoteMerge(work, collector, MonoMs(now + allowed_ms))
         return self._send(collector, MergeRequest(base=self._ledger.heads[fragment].base, merge=work))
 

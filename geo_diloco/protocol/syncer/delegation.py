@@ -43,10 +43,8 @@ YOUNG_COMMITS = RECORD_CREDIT
 class Delegation:
     """Requests and combines the learners' measurements in one term."""
 
-    def __init__(self, ledger: Ledger, membership: Membership, lottery: Lottery | None, *, rests: bool = True) -> None:
-        """Without a `lottery`, as for old tapes, the fastest learners measure and all audit in turn."""
+    def __init__(self, ledger: Ledger, membership: Membership, lottery: Lottery) -> None:
         self._lottery = lottery
-        self._rests = rests
         self._rest = Rest()
         self._pauses_ms: list[int] = []
         self._ledger = ledger
@@ -79,13 +77,13 @@ class Delegation:
         """Whether the syncer's CPU is to leave the model alone, even while those learners pause or recover."""
         if not self.is_model_large:
             return False
-        needed = 1 if self._lottery is None else preferred_min(len(self._membership.live_peers()))
+        needed = preferred_min(len(self._membership.live_peers()))
         return len(self._accelerated) >= needed and any(map(self._is_present, self._accelerated.values()))
 
     @property
     def is_fleet_large(self) -> bool:
         """Whether there are learners to spare, so that a bare majority of those who were drawn need not decide."""
-        return self._lottery is not None and self._membership.num_connected_learners > SMALL_FLEET
+        return self._membership.num_connected_learners > SMALL_FLEET
 
     @property
     def knows_devices(self) -> bool:
@@ -100,8 +98,6 @@ class Delegation:
     def auditors(self, audit: Audit) -> list[Member]:
         """Return the learners to ask, the first choice first. One audits its own work only if too few others can."""
         able = list(filter(self._can_measure, self._accelerated.values()))
-        if self._lottery is None:
-            return sorted(able, key=lambda each: (each.missed_audit, each.last_audit))
         audited = {each.peer for each in audit.inputs}
         return sorted(self._lottery.shuffled(able), key=lambda each: (each.missed_audit, each.peer in audited))
 
@@ -134,13 +130,11 @@ class Delegation:
     def _is_trusted(self, member: Member) -> bool:
         standings = self._membership.standings
         is_young = self._ledger.num_commits < YOUNG_COMMITS or not standings.has_any_record
-        return self._lottery is None or is_young or standings.has_record(member.peer)
+        return is_young or standings.has_record(member.peer)
 
     def _choose(self) -> list[Member]:
         """Return the equally suitable learners, in the order in which they are to be asked."""
         candidates = self.candidates()
-        if self._lottery is None:
-            return [each for each in candidates if _drawbacks(each) == _drawbacks(candidates[0])]
         return self._lottery.shuffled(suitable(candidates, _drawbacks, self._membership.num_connected_learners))
 
     def _is_present(self, member: Member) -> bool:
@@ -179,7 +173,7 @@ class Delegation:
             self._first_offer_at = now
         is_untrained = self._ledger.num_commits == 0
         has_waited = now - self._first_offer_at >= GATHER_MS
-        num_expected = 0 if self._lottery is None else len(self._ledger.recent_contributors()) // 2
+        num_expected = len(self._ledger.recent_contributors()) // 2
         return is_untrained or has_waited or len(self.candidates()) >= max(EVALUATORS_MAX, num_expected)
 
     def reported(self, member: Member, report: EvaluationReport) -> None:
@@ -239,9 +233,8 @@ class Delegation:
             if has_other or lacks_first_loss:
                 self._asked_at = None  # the next attempt need not wait
             return None
-        if self._rests:
-            pauses_ms = [min(each, self._took_ms) for each in self._pauses_ms]
-            self._rest = Rest.after(pauses_ms, now, self._ledger.progress)
+        pauses_ms = [min(each, self._took_ms) for each in self._pauses_ms]
+        self._rest = Rest.after(pauses_ms, now, self._ledger.progress)
         self._measured_commits = request.commits
         loss = median_high(self._losses.values())
         peers = tuple(sorted(self._losses))

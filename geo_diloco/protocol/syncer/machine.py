@@ -64,7 +64,7 @@ from geo_diloco.protocol.messages import (
     ShareReport,
     Welcome,
 )
-from geo_diloco.protocol.plan import FleetPlan, is_valid
+from geo_diloco.protocol.plan import is_valid
 from geo_diloco.protocol.reasons import Reason, Text, Why
 from geo_diloco.protocol.status import (
     Bottleneck,
@@ -89,7 +89,6 @@ from geo_diloco.protocol.syncer.inbox import Inbox, InboxItem
 from geo_diloco.protocol.syncer.lottery import Lottery
 from geo_diloco.protocol.syncer.membership import Member, Membership
 from geo_diloco.protocol.syncer.open_rounds import OpenRounds
-from geo_diloco.protocol.syncer.released.planner import Planner
 from geo_diloco.protocol.syncer.rollback import RollbackQueue
 from geo_diloco.protocol.syncer.rounds import Round, commit_of
 from geo_diloco.protocol.syncer.scoreboard import Scoreboard
@@ -108,8 +107,7 @@ class SyncerMachine:
         rules = rules_at(manifest_rules, ledger.amended, ledger.plan)
         self._term_info, self._rules = term_info, rules
         self._ledger = ledger
-        has_cadence = rules.policies.follows_cadence and not rules.sync.lockstep
-        cadence = Cadence(rules.tokens_per_step) if has_cadence else None
+        cadence = None if rules.sync.lockstep else Cadence(rules.tokens_per_step)
         self._membership = Membership(rules.num_shares, checks_claims=term_info.checks_claims, cadence=cadence)
         self._now = MonoMs(0)
         self._standings = self._membership.standings
@@ -121,7 +119,6 @@ class SyncerMachine:
             term_info.peer, ledger, self._membership, self._inbox, self._rounds, term_info.standbys
         )
         self._closing = Closing(ledger, self._membership, self._inbox, self._rounds)
-        self._released_planner = Planner(ledger, self._membership, self._rounds.pacer)
         self._is_plan_pending = False
         self.is_limit_at_servers = False
         self.num_greetings = 0
@@ -139,8 +136,8 @@ class SyncerMachine:
         self._stop_rule = StopRule(rules, stretch_of(ledger.amended))
         self.amendment_queue = AmendmentQueue(term_info.run, manifest_rules, ledger, self._stop_rule)
         self._evaluation_schedule = EvaluationSchedule(rules.evaluation)
-        lottery = Lottery(f"{term_info.seed}/{term_info.term}") if rules.policies.draws_panels else None
-        self.delegation = Delegation(ledger, self._membership, lottery, rests=rules.policies.rests_learners)
+        lottery = Lottery(f"{term_info.seed}/{term_info.term}")
+        self.delegation = Delegation(ledger, self._membership, lottery)
         self.audit_panel = AuditPanel()
         self.deadline: MonoMs | None = None
 
@@ -232,9 +229,7 @@ class SyncerMachine:
             return RosterChange(header=header, roster=roster)
 
         if self._ledger.finished is None:
-            self._entry_queue.draft(
-                make, lambda: self._term_info.gate(True), drop_if_blocked=True, first=self._rules.policies.plans_roster
-            )
+            self._entry_queue.draft(make, lambda: self._term_info.gate(True), drop_if_blocked=True, first=True)
 
     def amend(self, asked: AmendmentAsked) -> None:
         """Draft an amendment that has passed `AmendmentQueue.why_not`."""
@@ -259,7 +254,6 @@ class SyncerMachine:
         self._rounds.begin(now)
         self._closing.begin(now)
         self._awaited = dict.fromkeys(sorted(self._ledger.recent_contributors()), now)
-        self._released_planner.begin(self._rules, now)
 
     def end(self, reason: Text) -> list[Effect]:
         """End the term: drop all undecided contributions and tell the connected peers to look for another syncer."""
@@ -275,8 +269,7 @@ class SyncerMachine:
         """
         timeout_ms = 2 * round(self._rules.election.lease_seconds * 1000)
         live = self._membership.num_live(now)
-        counts_loading = self._rules.leased_shares or self._rules.policies.waits_for_loading_learners
-        if counts_loading and live < self._rules.sync.quorum:
+        if live < self._rules.sync.quorum:
             live += self._membership.num_loading(now)  # another syncer would not speed up their first batch
         if (self.delegation.is_open or self.delegation.uses_accelerators) and live < self._rules.sync.quorum:
             live += sum(
@@ -343,7 +336,6 @@ class SyncerMachine:
                 if (results := self.audit_panel.conclude(now)) is not None:
                     auditor = self._weight_policy.screen.auditor
                     auditor.learners_finished(results, now, is_unanimous=self.delegation.is_fleet_large)
-                self._review_released_plan(now)
                 if self._closing.is_under_way:
                     self.delegation.abandon()
                 else:
@@ -417,7 +409,7 @@ class SyncerMachine:
     def takes_plan(self) -> bool:
         """Whether a `PlanProposed` would be appended now."""
         rules = self._rules
-        is_planned = rules.policies.takes_plans and (rules.adaptive is not None or rules.script is not None)
+        is_planned = rules.adaptive is not None or rules.script is not None
         is_open = self._serving and self._ledger.finished is None
         is_held = self._draining or bool(self._rollback_queue.hold_reason) or self._is_plan_pending
         return is_planned and is_open and self._is_training and not is_held
@@ -450,10 +442,6 @@ class SyncerMachine:
             ),
         )
 
-    def _greeted(self, now: MonoMs) -> None:
-        self.num_greetings += 1
-        self._released_planner.greeted(now)
-
     def _plan_proposed(self, event: PlanProposed) -> list[Effect]:
         if event.term != self.term or not self.takes_plan:
             return []
@@ -461,18 +449,9 @@ class SyncerMachine:
             return [Note("plan", Why.PLAN_INVALID(), "error")]
         self.is_limit_at_servers = event.is_at_servers
         if event.plan != self._ledger.plan:
-            self._append_plan(event.plan)
+            self._is_plan_pending = True
+            self._draft(lambda header: PlanChange(header=header, plan=event.plan))
         return []
-
-    def _review_released_plan(self, now: MonoMs) -> None:
-        if self._rules.policies.takes_plans or not self._is_training:
-            return
-        if (plan := self._released_planner.review(self._rules, now)) is not None:
-            self._append_plan(plan)
-
-    def _append_plan(self, plan: FleetPlan) -> None:
-        self._is_plan_pending = True
-        self._draft(lambda header: PlanChange(header=header, plan=plan))
 
     # -- sealing --------------------------------------------------------------------------------------------------
 
@@ -499,7 +478,6 @@ class SyncerMachine:
                 self._closing.stop_rule_changed()
             if self._membership.cadence is not None:
                 self._membership.cadence.set_step_size(self._rules.tokens_per_step)
-            self._released_planner.sealed()
             self._is_plan_pending = False
             self._rounds.amend(self._rules)
             self._weight_policy.amend(self._rules)
@@ -544,7 +522,7 @@ class SyncerMachine:
                 self.scoreboard.report(member, message.metrics)
                 if member.trains and message.workload not in (None, member.workload):
                     member.workload = message.workload
-                    self._greeted(now)
+                    self.num_greetings += 1
                 if member.activity != "training":
                     self._allocator.left(sender, now)
                     self._rounds.handed_in(sender)
@@ -613,7 +591,7 @@ class SyncerMachine:
         member = self._membership.hello(sender, event.boot, hello, now)
         self._closing.greeted(sender)
         self._awaited.pop(sender, None)
-        self._greeted(now)
+        self.num_greetings += 1
         effects = self._inbox.drop_forgotten(sender, hello.undecided)
         effects += self._collectors.hello(sender, hello, now)
         merged_until = self._inbox.merged_or_merging(sender)

@@ -128,8 +128,6 @@ class Member:
     is_accelerated: bool = False
     answers_after_step: int = -1
     """The step after which the learner has measured the first loss, and so generates the report's first answers."""
-    last_audit: int = 0
-    """The number of the last `AuditRequest` to this learner."""
     missed_audit: bool = False
     is_evaluating: bool = False
     """Whether the learner owes an answer to an `EvaluationRequest` on this connection. It takes no steps meanwhile."""

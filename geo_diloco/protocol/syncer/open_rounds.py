@@ -76,8 +76,7 @@ class OpenRounds:
         self._schedule = FragmentSchedule(rules.sync, ())
         self._stragglers = StragglerTracker(rules.sync.interval_steps)
         self._estimates = Estimates()
-        is_paced = rules.policies.paces_overload and not rules.sync.lockstep
-        self.pacer = Pacer(membership, is_on=is_paced, recovers_promptly=rules.policies.ends_overload_promptly)
+        self.pacer = Pacer(membership, is_on=not rules.sync.lockstep)
         self.pacer.set_planned(self._plans_interval)
         self._merges_ms: deque[int] = deque(maxlen=ROUND_HISTORY_MAX)
         self.timer = MergeTimer()
@@ -112,7 +111,7 @@ class OpenRounds:
     @property
     def _plans_interval(self) -> bool:
         adaptive = self.rules.adaptive
-        return self.rules.policies.takes_plans and adaptive is not None and adaptive.interval_steps is not None
+        return adaptive is not None and adaptive.interval_steps is not None
 
     @property
     def merge_ms(self) -> int:
@@ -181,7 +180,7 @@ class OpenRounds:
         """
         taken = len(self._rounds)
         collector_of = self._inbox.collector_of
-        if collector_of and self.rules.policies.overlaps_remote_merges:
+        if collector_of:
             taken -= sum(each.closing is not None and each.fragment in collector_of for each in self._rounds.values())
         return taken < self.rules.sync.rounds_in_flight_max
 
@@ -258,7 +257,7 @@ class OpenRounds:
             return effects, False
         num_fresh = sum(item.contribution.id.base == round_.base for item in valid)
         reason = Why.CLOSING_ROUND() if num_fresh >= quorum else Why.HANDED_IN_LATE()
-        return [*effects, self._close(round_, now, reason, is_last=self.rules.policies.closes_with_all_work)], True
+        return [*effects, self._close(round_, now, reason, is_last=True)], True
 
     def _valid_items(self, fragment: FragmentId) -> list[InboxItem]:
         return [item for item in self._inbox.of_fragment(fragment).values() if item.ready]
@@ -333,7 +332,6 @@ class OpenRounds:
             estimates=self._estimates,
             ending=ending,
             plain_median_us=self._membership.median_us(reported_only=True) if self._membership.cadence else None,
-            awaits_uploads=self.rules.policies.awaits_uploads,
         )
         pace_us = self._membership.pace_us()
         is_new, self._conditions = conditions != self._conditions, conditions
@@ -389,7 +387,7 @@ class OpenRounds:
         decision = decide(inputs, sync)
         has_no_deadline = not decision.close and decision.until is None
         late_work_suffices = inputs.fresh + inputs.late >= sync.quorum and not sync.lockstep
-        if not (has_no_deadline and late_work_suffices and self.rules.policies.closes_stuck_rounds):
+        if not (has_no_deadline and late_work_suffices):
             return decision
         interval_ms = sync.interval_steps * (self.pacer.step_us() or 0) // 1000
         stuck_at = MonoMs(inputs.opened_at + max(AWAY_MS, 2 * GIVE_UP_INTERVALS * interval_ms))
@@ -403,7 +401,7 @@ class OpenRounds:
         If the quorum itself took over half of that time, the missing learners are not what delays the run.
         """
         sync, step_us = self.rules.sync, self.pacer.step_us()
-        has_few_slots = self.rules.policies.frees_round_slots and sync.rounds_in_flight_max < sync.num_fragments
+        has_few_slots = sync.rounds_in_flight_max < sync.num_fragments
         if not has_few_slots or step_us is None or decision.until is None or inputs.quorum_at is None:
             return decision
         slot_ms = sync.interval_steps * step_us * sync.rounds_in_flight_max // (1000 * sync.num_fragments)
@@ -493,7 +491,7 @@ class OpenRounds:
         Suspects do not, nor do learners that are behind or have delivered nothing for `GIVE_UP_INTERVALS`. For a slow
         learner, those intervals are measured in its own steps.
         """
-        if self.rules.policies.excuses_lagging_learners and self._is_behind(member):
+        if self._is_behind(member):
             return False
         if self._membership.standings.is_suspect(member.peer):
             return False
@@ -535,7 +533,7 @@ class OpenRounds:
         if is_last and self._ends_at_mean():
             outer = replace(outer, eta=1.0, mu=0.0)
             rule = "mean"
-        if is_last and self.rules.script is not None and self.rules.policies.closes_scripts_plainly:
+        if is_last and self.rules.script is not None:
             outer = replace(outer, mu=0.0)
         closing = close_round(round_, items, live, now=now, reason=reason, outer=outer)
         taken = {item.contribution.id.peer for item in closing.taken}
@@ -543,13 +541,13 @@ class OpenRounds:
             if member.peer not in taken and self._membership.is_awaited(member.peer):
                 member.missed_rounds += 1
         absent = [each.peer for each in live if each.peer not in taken and self._counts_as_absent(each)]
-        if self.rules.policies.weighs_delayed_learners and not (is_last or self.rules.sync.lockstep):
+        if not (is_last or self.rules.sync.lockstep):
             delayed = self._delayed.beside(taken, round_.fragment, now)
             absent = sorted(delayed.union(absent))
             closing = also_left_out(closing, sorted(delayed - {each.peer for each in live}), round_, items)
         is_handed_in = not is_last and self._should_flush(round_.fragment)
         is_partial_script_merge = bool(absent) and self.rules.script is not None
-        if is_handed_in and is_partial_script_merge and self.rules.policies.limits_handed_in_work:
+        if is_handed_in and is_partial_script_merge:
             # Each learner's merge would apply the momentum again, with no training in between to correct it.
             outer = replace(outer, mu=0.0)
         counted, portion = self._weight_policy.weigh(closing.taken, absent, round_.fragment, now)
@@ -626,7 +624,6 @@ class OpenRounds:
         codec = self.rules.codec_down
         typical_bytes = self._ledger.num_elements[entry.fragment] * typical_bits(codec.name, codec.density) / 8
         self._update_shares.append(entry.update.size / max(1.0, typical_bytes))
-        self.pacer.load.committed(entry, merge_ms=merge_ms, num_elements=self._ledger.num_elements[entry.fragment])
         if not round_.is_last:
             self.pacer.committed(round_, entry, self.rules.sync, now)
         if self._flush_rates.pop(entry.fragment, None) is not None:

@@ -28,7 +28,6 @@ from geo_diloco.protocol.status import Bottleneck, BottleneckKind
 from geo_diloco.protocol.syncer.cadence import SLOW_FACTOR
 from geo_diloco.protocol.syncer.membership import Membership, transfer_ms
 from geo_diloco.protocol.syncer.quorum import QuorumDecision
-from geo_diloco.protocol.syncer.released.load import Load
 from geo_diloco.protocol.syncer.rounds import Round
 
 SAMPLE_MS = 1_000
@@ -80,12 +79,8 @@ class _RoundCost:
 class Pacer:
     """Measures each sweep of one term, and decides by how much the schedule is stretched."""
 
-    def __init__(self, membership: Membership, *, is_on: bool, recovers_promptly: bool = False) -> None:
-        self._recovers_promptly = recovers_promptly
+    def __init__(self, membership: Membership, *, is_on: bool) -> None:
         self._is_planned = False
-        self.load = Load()
-        self.overload_ms = 0.0
-        """The time of a sweep that late rounds have asked for. Unlike the stretch, it outlasts a change of H."""
         self._congested_byte_ms = 0.0
         """The median learner's time to download a byte, at its highest while rounds were late."""
         self._byte_ms: deque[float] = deque(maxlen=2)
@@ -135,17 +130,6 @@ class Pacer:
         self._stretch = max(1.0, self.stretch * old / new) if self.stretch > 1 else 1.0
         self._upload_slowdowns = (0.0, 0.0)
         self._committed_at, self._costs, self._last_overrun, self.bottleneck = {}, [], None, None
-
-    def traffic_cut(self) -> None:
-        """Return to the schedule, because the plan has chosen a codec that the links should carry."""
-        self._stretch = 1.0
-        self.overload_ms = 0.0
-        self._congested_byte_ms = 0.0
-        self._upload_slowdowns = (0.0, 0.0)
-        self._committed_at = {}
-        self._costs = []
-        self._last_overrun = None
-        self.bottleneck = None
 
     # -- late rounds ----------------------------------------------------------------------------------------------
 
@@ -242,7 +226,7 @@ class Pacer:
             update_bytes=entry.update.size,
         )
         self._costs.append(cost)
-        if self._recovers_promptly and self._recover(sync, sync.interval_steps * pace_us / 1000, now):
+        if self._recover(sync, sync.interval_steps * pace_us / 1000, now):
             return
         if len(self._costs) >= max(SWEEP_COMMITS_MIN, sync.num_fragments):
             self._count_late(now)
@@ -258,7 +242,6 @@ class Pacer:
         if 0 < max(self._byte_ms) <= RELIEF * self._congested_byte_ms:
             ratio = max(self._byte_ms) / self._congested_byte_ms
             self._stretch = max(1.0, self._stretch * ratio)
-            self.overload_ms *= ratio
             self._congested_byte_ms *= ratio
         if min(self._upload_slowdowns) > 0:
             slowdown = self._upload_slowdown(sync, interval_ms, now)
@@ -286,9 +269,6 @@ class Pacer:
             self.bottleneck = self._diagnose(sync, interval_ms, slowdown, now, is_late=is_late) or self.bottleneck
             if is_late and not self._is_planned:
                 self._stretch, self._last_overrun = min(STRETCH_MAX, MARGIN * slowdown), None
-                self.overload_ms = self._stretch * interval_ms
-        if not is_late:
-            self.overload_ms *= 1 - RECOVERY
         if is_late:
             self._recovery = RECOVERY
         elif self._stretch > 1:

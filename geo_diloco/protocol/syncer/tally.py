@@ -154,8 +154,6 @@ class RunConditions:
     """Why the run is ending, if it is."""
     plain_median_us: int | None = None
     """The median step time of all live learners, which bounds the wait for those that claim to be faster."""
-    awaits_uploads: bool = True
-    """Whether the grace window extends for running uploads. False only in the replay of an older tape."""
 
 
 @dataclass(slots=True)
@@ -299,7 +297,7 @@ def _update_sorted(numbers: list[int], number: int, sign: Literal[1, -1]) -> Non
 
 def _upload_lag_ms(conditions: RunConditions, sync: SyncSpec) -> int:
     """Return how far an adequate uplink can lag behind a fast one: one step until it samples, and H/P steps to send."""
-    if conditions.median_us is None or not conditions.awaits_uploads:
+    if conditions.median_us is None:
         return 0
     return (sync.interval_steps + sync.num_fragments) * conditions.median_us // (1000 * sync.num_fragments)
 

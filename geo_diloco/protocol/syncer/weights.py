@@ -286,7 +286,7 @@ class WeightPolicy:
         if member is None:
             return Pace(0, 0, 0)
         has_slowed = 0 < member.previous_step_time_us < member.step_time_us
-        if has_slowed and self._rules.policies.weighs_delayed_learners:
+        if has_slowed:
             return replace(member.pace, step_time_us=member.previous_step_time_us)
         return member.pace
 

@@ -245,10 +245,8 @@ class MergeReplay:
         self._outcomes.pop(key, None)
         if not self._is_ready(order) or not all(self._update_replay.store.has(each.blob) for each in order.inputs):
             return
-        assert self._boot is not None
-        revision = self._boot.boot.rules.revision
         try:
-            self._outcomes[key] = self._outer.merge(order, self._update_replay.store.get, self._manifest, revision)
+            self._outcomes[key] = self._outer.merge(order, self._update_replay.store.get, self._manifest)
         except MergeError as exc:
             self._outcomes[key] = exc
 
@@ -322,7 +320,8 @@ def replay(tape: Path) -> ReplayResult:
     """Replay a peer's event log, and check that it reproduces the recorded behaviour.
 
     If the tape is in a peer's folder, this also reapplies the stored updates, repeats the merges whose contributions
-    were kept, and compares the digests. Nothing is written, so the peer may be running.
+    were kept, and compares the digests. Nothing is written, so the peer may be running. Events that a release with
+    another revision of the core recorded are only read, and their checksums verified.
 
     Args:
         tape: The path of a `tape.jsonl`.

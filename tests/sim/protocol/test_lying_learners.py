@@ -16,7 +16,7 @@ LIAR = HostPlan(step_ms=500, lies=True)
 FIRST_LIAR = len(SERVERS)
 
 
-def damage(seed, hardware, *, deliver, revision=11):
+def damage(seed, hardware, *, deliver):
     """Return the false losses, the number of all losses, and the honest learners that lost their standing."""
     newcomer = replace(LIAR, never_submits=not deliver)
     plan = Plan(
@@ -37,7 +37,6 @@ def damage(seed, hardware, *, deliver, revision=11):
     )
     run = Run(plan)
     world = run.world
-    world.rules = replace(world.rules, revision=revision)
     world.begin()
     world.clock.run(200_000, run.is_finished)
     assert run.is_finished()
@@ -57,10 +56,3 @@ def test_the_loss_stays_true_and_no_honest_learner_is_blamed(seed, hardware, del
     assert num_losses > 10
     assert not false_losses
     assert not blamed
-
-
-@pytest.mark.costly
-def test_under_the_earlier_rule_the_liars_write_the_curve_and_blame_honest_learners():
-    false_losses, num_losses, blamed = damage(0, "cpus", deliver=True, revision=10)
-    assert len(false_losses) > num_losses / 2
-    assert blamed

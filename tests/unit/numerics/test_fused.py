@@ -126,7 +126,7 @@ def test_damaged_sparse_chunks_get_the_same_answer_from_both(use_kernels):
     for seed in range(1000):
         spec, outcomes = CodecSpec(name="sparse", density=DENSITIES[seed % 5]), []
         vector = noise(9000, seed).numpy() * (random.random(9000) < random.choice([0.0005, 0.05, 1]))
-        parts = list(sparse.encode_chunk(vector, round(spec.density * 4096), scratch, sparse.split_outliers))
+        parts = list(sparse.encode_chunk(vector, round(spec.density * 4096), scratch))
         which = random.integers(3)
         at = random.choice([0, len(parts[which]), random.integers(len(parts[which]) + 1)])
         octets = random.choice([0, 1, 255, random.integers(256)], random.integers(2)).astype(np.uint8)
@@ -179,23 +179,20 @@ def test_a_check_gives_the_same_sketch_and_norm(use_kernels, scale, spec):
 
 
 @pytest.mark.parametrize("rule", ["rda", "rda-fragment", "mean"])
-@pytest.mark.parametrize(("spec", "first_revision"), [(INT4, 4), (SPARSE, 5)])
-def test_a_merge_agrees_for_tensors_that_share_blocks_and_cross_chunks(use_kernels, rule, spec, first_revision):
+@pytest.mark.parametrize("spec", [INT4, SPARSE])
+def test_a_merge_agrees_for_tensors_that_share_blocks_and_cross_chunks(use_kernels, rule, spec):
     layout = layout_of([4100, 3, 17, CHUNK_ELEMENTS - 1, 64, 9001])
     frames = [reference_frame(noise(layout.num_elements[0], seed), spec, layout.digest) for seed in range(3)]
 
-    def merge(on, revision=first_revision):
+    def merge(on):
         use_kernels(on)
-        merging = StreamingMerge(layout, 0, rule, revision=revision)
+        merging = StreamingMerge(layout, 0, rule)
         norms = [merging.add_frame(frame, 1.0 + i, scale=1 / (1 + i)) for i, frame in enumerate(frames)]
         return norms, merging.result(portion=0.5).gradient
 
     (norms, gradient), (fused_norms, fused_gradient) = merge(False), merge(True)
     assert fused_norms == pytest.approx(norms, rel=1e-6)
     torch.testing.assert_close(fused_gradient, gradient, rtol=1e-5, atol=1e-9)
-    assert torch.equal(merge(True, revision=first_revision - 1)[1], gradient), (
-        "a replay of an older tape needs the old rounding"
-    )
 
 
 def test_a_tiny_tensor_that_shares_a_block_with_a_huge_one_stays_finite(use_kernels):

@@ -14,7 +14,7 @@ from geo_diloco import tape
 from geo_diloco.cli.replay import replay as replay_command
 from geo_diloco.common import observability
 from geo_diloco.common.rotation import closed_segments
-from geo_diloco.manifest import MonoMs
+from geo_diloco.manifest import CORE_REVISION, MonoMs
 from geo_diloco.protocol.effects import PersistAccounts
 from geo_diloco.protocol.events import ChainLoaded, Event, Resumed, Saved, StepDone, Tick
 from geo_diloco.runtime.storage.chain import read_entries
@@ -25,11 +25,11 @@ from tests.support.stored_runs import FIXTURES
 from tests.support.tapes import boot, welcome
 
 BUDGET = 70_000
-STORED = FIXTURES / "leased"
+STORED = FIXTURES / "release015"
 
 
-def train(path: Path, budgets: Sequence[int | None], *, steps: int = 1500, old_boots: int = 0) -> tape.TokenSummary:
-    """Run one process per budget. Each saves after ten steps and is killed later. Old boots record no totals."""
+def train(path: Path, budgets: Sequence[int | None], *, steps: int = 1500) -> tape.TokenSummary:
+    """Run one process per budget. Each saves after ten steps and is killed later."""
     chain = ChainBuilder.opened()
     saves: list[PersistAccounts] = []
     for number, budget in enumerate(budgets):
@@ -46,10 +46,7 @@ def train(path: Path, budgets: Sequence[int | None], *, steps: int = 1500, old_b
             writer.event(event, MonoMs(0))
             effects = core.handle(event, MonoMs(0))
             saves += only(effects, PersistAccounts)
-            if number >= old_boots:
-                writer.handled(core, event, effects)
-            elif effects:
-                writer.effects(effects)
+            writer.handled(core, event, effects)
         written = path.read_bytes()
         writer.close()
         path.write_bytes(written + b'{"kind":"event","t":0,"type":"StepDone","st')
@@ -70,9 +67,9 @@ def test_rotation_bounds_the_tape_and_keeps_the_balance(path: Path) -> None:
     assert not closed_segments(path.with_stem("whole"))
 
 
-def test_a_large_old_tape_is_kept_and_counted(path: Path) -> None:
-    train(path.with_stem("old"), [None, None], old_boots=2)
-    upgraded = train(path, [None, None, BUDGET, BUDGET], old_boots=2)
+def test_a_large_tape_is_kept_and_counted(path: Path) -> None:
+    train(path.with_stem("old"), [None, None])
+    upgraded = train(path, [None, None, BUDGET, BUDGET])
     assert closed_segments(path)[1].read_bytes().startswith(path.with_stem("old").read_bytes())
     assert upgraded == train(path.with_stem("whole"), [None] * 4)
 
@@ -125,6 +122,7 @@ def test_a_reader_survives_rotation(path: Path) -> None:
 def test_a_real_learner_balances_after_rotation_and_compaction(path: Path) -> None:
     original, entries = STORED / "learner" / "tape.jsonl", read_entries(STORED / "founder" / "chain.jsonl")
     for part in tape.read_tape(original):
+        part.boot = replace(part.boot, rules=replace(part.boot.rules, revision=CORE_REVISION))  # only as input
         core, writer = part.boot.fresh_core(), tape.TapeWriter(path, part.boot, bytes_kept=20_000)
         for record, effects in tape.replay_boot(part, core):
             writer.event(record.event, record.at)

@@ -268,20 +268,20 @@ def test_replay_names_the_first_record_that_differs(tmp_path: Path) -> None:
     assert f":{at + 1}: Connected" in divergence
 
 
-def test_the_tape_of_a_release_on_a_newer_python_replays(tmp_path):
-    """It is the beginning of a standby's tape. The standby takes over, and merges with compensated sums."""
+def test_the_tape_of_another_revision_is_read_and_verified_but_not_executed(tmp_path, monkeypatch):
     path = tmp_path / "tape.jsonl"
     written = lzma.decompress((Path(__file__).parents[2] / "fixtures/da1106c0-python3.14.jsonl.xz").read_bytes())
     path.write_bytes(written)
+    monkeypatch.delattr(tape.Boot, "fresh_core")
     (part,) = tape.read_tape(path)
-    with_effects = [(each, effects) for each, effects in tape.replay_boot(part) if each.effects]
-    rounded = next(each for each, effects in with_effects if tape.effects_hash(effects) != each.effects)
     result = tape.replay(path)
-    assert (result.divergence, result.num_events) == (None, len(part.events))
+    assert (result.divergence, result.num_events, result.replay_with) == (None, 0, "geo-diloco 0.15.0")
+    assert result.events_not_replayed == result.events_of_other_revisions == written.count(b'{"kind":"event"')
+    with pytest.raises(TapeError, match=r"replay them with geo-diloco 0\.15\.0"):
+        next(tape.replay_boot(part))
 
-    for changed in (with_effects[0][0], rounded, with_effects[-2][0]):
-        path.write_bytes(written.replace(changed.effects.encode(), b"0" * 16))
-        assert f":{changed.line}: " in tape.replay(path).divergence
+    path.write_bytes(written.replace(b'{"kind":"event","t":', b'{"kind":"event","t":1', 1))
+    assert "checksum mismatch" in tape.replay(path).divergence
 
 
 def test_the_hash_of_effects_depends_on_order_and_content() -> None:

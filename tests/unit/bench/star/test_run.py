@@ -226,7 +226,10 @@ def test_deltas_and_codec_are_read_from_the_tape_and_last_progress(tmp_path: Pat
     assert observe_learner(rig_plan(plan), tmp_path, 2, {}).turn == 1, "it never said"
 
 
-def test_a_learner_with_a_choice_of_codecs_is_shown_with_that_of_its_last_sample(tmp_path: Path) -> None:
+def test_a_learner_with_a_choice_of_codecs_is_shown_with_that_of_its_last_sample(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("geo_diloco.tape.Boot.has_this_core", True)  # the stored events serve only as input
     shutil.copytree(FIXTURES / "sparse" / "learner", tmp_path / "learner-1")
     (tmp_path / "learner-1.moments").write_text("")
     assert observe_learner(rig_plan(replace(PLAN, choices=True)), tmp_path, 1, {}).codec == "sparse:8"

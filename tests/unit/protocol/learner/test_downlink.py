@@ -145,6 +145,6 @@ def test_only_commits_count_each_once_and_memory_is_bounded() -> None:
 @pytest.mark.parametrize(("num_left_out", "why"), [(1, Why.DOWNLINK_SLOW), (6, Why.UPDATES_LATE_FOR_MOST)])
 def test_a_learner_blames_its_own_link_only_if_most_others_keep_up(num_left_out, why):
     link = Link(takes_ms=2_000)
-    link.downlink = Downlink(SimpleNamespace(num_elements=(800_000,) * 4), pools_rates=True)
+    link.downlink = Downlink(SimpleNamespace(num_elements=(800_000,) * 4))
     link.commit = replace(link.commit, participants=(None,) * (8 - num_left_out), left_out=(None,) * num_left_out)
     assert link.run(100).code == why.name

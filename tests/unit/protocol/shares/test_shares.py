@@ -101,9 +101,9 @@ def test_a_thousand_learners_get_distinct_shares_from_a_small_table() -> None:
     assert sorted(seen) == list(range(20_000))
 
 
-@pytest.mark.parametrize(("shares", "revision", "seconds"), [(4096, 10, 300), (256, 10, 60), (4096, 9, 60)])
-def test_a_learner_requests_minutes_of_a_large_corpus(shares: int, revision: int, seconds: int) -> None:
-    holder = ShareHolder(RunRules(leased_shares=shares, revision=revision))
+@pytest.mark.parametrize(("shares", "seconds"), [(4096, 300), (256, 60)])
+def test_a_learner_requests_minutes_of_a_large_corpus(shares: int, seconds: int) -> None:
+    holder = ShareHolder(RunRules(leased_shares=shares))
     holder.granted(ShareGrant(seq=Seq(1), shares=tuple(ShareCursor(number, 0) for number in range(100))))
     for number in range(100):
         holder.read((ShareCursor(number, END),), MonoMs(10_000 * number))

@@ -13,13 +13,20 @@ from geo_diloco.protocol.syncer.lottery import Lottery
 from geo_diloco.protocol.syncer.membership import Membership
 
 
+class InOrder:
+    """A lottery that draws the fastest first."""
+
+    def shuffled(self, members):
+        return list(members)
+
+
 class Fleet:
     """Learners "0", "1" and so on, fastest first. An offer of None stands for a released learner."""
 
     def __init__(self, *offers, lottery=None):
         self.ledger = Ledger()
         self.members = Membership(8, checks_claims=False, cadence=None)
-        self.delegation = Delegation(self.ledger, self.members, lottery)
+        self.delegation = Delegation(self.ledger, self.members, lottery or InOrder())
         self.delegation.is_wanted = True
         texts = dict.fromkeys(("layout_digest", "host", "software", "address", "proof"), "")
         counts = {"step": 1, "tokens": 1}
