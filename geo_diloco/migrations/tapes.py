@@ -22,3 +22,12 @@ def complete_boot(record: dict[str, Any]) -> None:
         record["hello"].setdefault("wire_version", _UNRECORDED_WIRE_VERSION)
     if isinstance(record.get("rules"), dict):
         record["rules"].setdefault("revision", 0)
+
+
+def drop_negotiation(record: dict[str, Any]) -> None:
+    """Remove the fields of an `event` record by which peers told each other what their releases could do."""
+    if record.get("type") == "Connected":
+        for name in ("knows_collectors", "knows_limits", "takes_dense_closing"):
+            record.pop(name, None)
+    elif isinstance(message := record.get("message"), dict):
+        message.pop("obeys_limits", None)

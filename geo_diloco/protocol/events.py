@@ -198,11 +198,6 @@ class Connected:
 
     peer: PeerId
     seeking: bool = False
-    knows_collectors: bool = field(default=False, metadata=OPTIONAL, repr=False)
-    knows_limits: bool = field(default=False, metadata=OPTIONAL, repr=False)
-    """With `seeking`, whether the other peer's version accepts `Hello.collectors`."""
-    takes_dense_closing: bool = field(default=False, metadata=OPTIONAL, repr=False)
-    """With `seeking`, whether the other peer's version accepts a dense last contribution in a sparse run."""
 
 
 @dataclass(frozen=True, slots=True)

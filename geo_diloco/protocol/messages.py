@@ -353,13 +353,8 @@ class Hello:
     """The `Allotment` that the sender already trains on, if any."""
     proof: str
     """Unused; stored tapes contain it."""
-    collectors: Literal["unknown", "uses", "offers"] = field(default="unknown", metadata=OPTIONAL, repr=False)
-    """Whether the sender can use a `CollectorTable`, and whether it also offers to be a collector.
-
-    It is `unknown` if the sender or the syncer is older than version 0.5.0.
-    """
-    obeys_limits: bool = field(default=False, metadata=OPTIONAL, repr=False)
-    """Whether the sender obeys a `TrainingLimit`. False if it or the syncer is older than version 0.6.0."""
+    collectors: Literal["uses", "offers"] = field(default="uses", metadata=OPTIONAL, repr=False)
+    """Whether the sender only uses collectors, or also offers to be one."""
     is_volunteer: bool | None = field(default=None, metadata=OPTIONAL, repr=False)
     """Whether the sender may come and go."""
 
@@ -485,7 +480,6 @@ class Progress:
     Only in a run without a corpus.
     """
     backlog: Backlog | None = field(default=None, metadata=OPTIONAL, repr=False)
-    """Set if the sender's `Hello` said that it obeys limits."""
     download_bytes_per_s: int = field(default=0, metadata=OPTIONAL, repr=False)
     """The rate of the latest update's download; 0 if unknown."""
     workload: DeclaredWork | None = field(default=None, metadata=OPTIONAL, repr=False)

@@ -23,7 +23,7 @@ class Rest:
 
     @classmethod
     def after(cls, pauses_ms: Collection[int], now_ms: int, progress: float) -> Rest:
-        """Return the rest that follows the learners' pauses. A pause of 0 is unknown, as from an older learner."""
+        """Return the rest that follows the learners' pauses. A pause of 0 is unknown."""
         known = [each for each in pauses_ms if each > 0] or [0]
         pause_ms = min(max(known), OUTLIER_FACTOR * median_low(known))
         return cls(now_ms + REST_FACTOR * pause_ms, progress)

@@ -6,8 +6,6 @@ a verified `open` entry names it.
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 from geo_diloco.manifest import Digest, MonoMs, PeerId
 from geo_diloco.protocol.ballots import Refuse
 from geo_diloco.protocol.chain.machine import Chain, Outcome, SyncerChanged
@@ -65,9 +63,6 @@ class Session:
         collector: CollectorMachine | None = None,
     ) -> None:
         self._collector = collector
-        self._syncer_knows_collectors = False
-        self._syncer_knows_limits = False
-        self._syncer_takes_dense = False
         self.collectors: tuple[Collector, ...] = ()
         """The syncer's last `CollectorTable`."""
         self._hello_info = info
@@ -87,9 +82,6 @@ class Session:
     def connected(self, event: Connected, now: MonoMs) -> list[Effect]:
         self.disconnected()
         self.syncer = event.peer
-        self._syncer_knows_collectors = event.knows_collectors
-        self._syncer_knows_limits = event.knows_limits
-        self._syncer_takes_dense = event.takes_dense_closing
         self._chain.reset_gap_request()
         return self.send_hello(now)
 
@@ -188,11 +180,9 @@ class Session:
             undecided=() if learner is None else learner.undecided_ids(),
             proof=info.proof,
             holds=None if learner is None else learner.current_allotment(),
-            obeys_limits=learner is not None and self._syncer_knows_limits,
+            collectors="uses" if self._collector is None else "offers",
             is_volunteer=info.is_volunteer,
         )
-        if self._syncer_knows_collectors:
-            hello = replace(hello, collectors="uses" if self._collector is None else "offers")
         return [self._send(self.syncer, hello)]
 
     def refused(self, sender: PeerId, refuse: Refuse, now: MonoMs) -> list[Effect]:
@@ -255,8 +245,5 @@ class Session:
         if welcome.head_seq > self._chain.election.head.rank.seq:
             effects.append(self._chain.fetch_missing())
         if self._learner is not None:
-            effects += self._learner.limit.welcomed(
-                syncer_sets_limits=self._syncer_knows_limits, syncer_takes_dense=self._syncer_takes_dense
-            )
             effects += self._learner.welcomed(event.sender, event.branch, event.term, welcome)
         return effects

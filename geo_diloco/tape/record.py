@@ -15,7 +15,7 @@ from geo_diloco import system
 from geo_diloco.common.rotation import closed_segments
 from geo_diloco.errors import TapeError
 from geo_diloco.manifest import CORE_REVISION, BootId, Digest, MonoMs, PeerId, RunId, RunRules
-from geo_diloco.migrations.tapes import OLDEST_TAPE_VERSION, complete_boot
+from geo_diloco.migrations.tapes import OLDEST_TAPE_VERSION, complete_boot, drop_negotiation
 from geo_diloco.protocol.events import Event, StepDone
 from geo_diloco.protocol.identity import HelloInfo, LocalPeer
 from geo_diloco.protocol.peer import PeerMachine, Role
@@ -196,6 +196,8 @@ class _TapeParser:
             at = record.pop("t", None)
             if type(at) is not int:
                 raise TapeError(f"{where}: `t` must be an integer number of milliseconds, not {at!r}")
+            if not part.boot.has_this_core:
+                drop_negotiation(record)
             event = cast(Event, from_json(record, where=where))
             part.events.append(TapeEvent(line, MonoMs(at), event, file=name))
             if isinstance(event, StepDone) and part.totals is not None:

@@ -210,14 +210,9 @@ class Links:
         is_first = link.peer not in self._links
         self._links.setdefault(link.peer, []).append(link)
         if is_first or seeking:
-            self._report_connected(link, seeking=seeking)
+            self._driver.feed(Connected(link.peer, seeking))
         for effect in self._dialing.pop(link.peer, ()):
             self._send_on(effect, link)
-
-    def _report_connected(self, link: ControlLink, *, seeking: bool) -> None:
-        self._driver.feed(
-            Connected(link.peer, seeking, knows_collectors=seeking, knows_limits=seeking, takes_dense_closing=seeking)
-        )
 
     def _take_names(self, link: ControlLink, message: Message) -> Message:
         """Learn the names in a message, and return it without those that only the handlers use."""
@@ -299,7 +294,7 @@ class Links:
         return link.close_reason
 
     async def _seek_on_link(self, link: ControlLink) -> str:
-        self._report_connected(link, seeking=True)
+        self._driver.feed(Connected(link.peer, seeking=True))
         await link.wait_closing()
         return link.close_reason
 

@@ -15,9 +15,6 @@ class Limit:
 
     def __init__(self) -> None:
         self._limit = NO_LIMIT
-        self.syncer_sets_limits = False
-        self.syncer_takes_dense = False
-        """Whether the syncer accepts a dense last contribution, whatever the run's codecs are."""
         self.is_waiting = False
         """Whether the training thread stands at its limit."""
 
@@ -37,12 +34,6 @@ class Limit:
         has_changed = limit.tokens != self._limit.tokens
         self._limit = limit
         return [LimitTraining(limit.tokens)] if has_changed else []
-
-    def welcomed(self, *, syncer_sets_limits: bool, syncer_takes_dense: bool) -> list[Effect]:
-        """Lift the limit if the new syncer is of a release that would never do so."""
-        self.syncer_sets_limits = syncer_sets_limits
-        self.syncer_takes_dense = syncer_takes_dense
-        return [] if syncer_sets_limits else self.set(NO_LIMIT)
 
 
 def unmerged_tokens(

@@ -390,9 +390,7 @@ class LearnerMachine:
             return []
         return self._send_if_connected(self._progress())
 
-    def _backlog(self) -> Backlog | None:
-        if not self.limit.syncer_sets_limits:
-            return None
+    def _backlog(self) -> Backlog:
         owed = (each.fragment for each in self.accounts if each.undecided is not None or self._has_work(each))
         return Backlog(
             seq=self._ledger.seq,
@@ -500,8 +498,7 @@ class LearnerMachine:
         """
         codec = self._uplink.take_codec(self._rules_in_force())
         has_carry = self._sync.kappa > 0 and not self._sync.lockstep
-        counts_share = self.limit.syncer_takes_dense and has_carry
-        if codec.name != "sparse" or not counts_share:
+        if codec.name != "sparse" or not has_carry:
             return codec, step
         last_step = min(step, account.first_step + steps_sent(step - account.first_step, codec))
         is_last = self._is_stopped and (self.limit.is_closing or last_step == step)
@@ -721,7 +718,7 @@ class LearnerMachine:
     def evaluation_offered(self, event: EvaluationOffered) -> list[Effect]:
         self._evaluation_offer = event.offer
         self._is_accelerated = event.is_accelerated
-        return self._send_if_connected(self._progress()) if self.limit.syncer_sets_limits else []
+        return self._send_if_connected(self._progress())
 
     def evaluation_requested(self, request: EvaluationRequest) -> list[Effect]:
         self._evaluation_request = None if self._evaluation_offer == "none" else request
@@ -737,7 +734,7 @@ class LearnerMachine:
 
     def request_evaluated(self, event: RequestEvaluated) -> list[Effect]:
         report = EvaluationReport(seq=event.seq, loss=event.loss, paused_ms=event.paused_ms)
-        return self._send_if_connected(report) if self.limit.syncer_sets_limits else []
+        return self._send_if_connected(report)
 
     def audit_requested(self, request: AuditRequest) -> list[Effect]:
         audit = request.audit
@@ -763,11 +760,11 @@ class LearnerMachine:
         if self._ledger.finished is not None:
             self._final_value = dict(event.metrics).get(selected_metric(self._rules.script), self._final_value)
         can_wait = self._progress_ms > PROGRESS_MS and self._activity == "training" and not self.limit.is_waiting
-        return [] if can_wait or not self.limit.syncer_sets_limits else self._send_if_connected(self._progress())
+        return [] if can_wait else self._send_if_connected(self._progress())
 
     def _take_metrics(self) -> tuple[MetricValue, ...]:
-        """Remove and return the unsent metrics, if a syncer that can read them is connected."""
-        if self._syncer is None or not self.limit.syncer_sets_limits:
+        """Remove and return the unsent metrics, if a syncer is connected."""
+        if self._syncer is None:
             return ()
         metrics = tuple(map(MetricValue._make, self._unsent_metrics.items()))
         self._unsent_metrics.clear()
@@ -781,7 +778,6 @@ class LearnerMachine:
 
     def _progress(self) -> Progress:
         self._reported_backlog = self._backlog()
-        reports_downloads = self.limit.syncer_sets_limits
         return Progress(
             step=self.step,
             tokens=self.tokens,
@@ -793,14 +789,14 @@ class LearnerMachine:
             uplink=self.uplink(),
             activity=self._activity,
             heldout=self._heldout,
-            evaluates=self._evaluation_offer if self.limit.syncer_sets_limits else "none",
+            evaluates=self._evaluation_offer,
             is_accelerated=self._is_accelerated,
             learning_rate=self._optimizer.learning_rate,
             gradient_norm=self._optimizer.gradient_norm,
             workload=self._workload,
             metrics=self._take_metrics(),
             backlog=self._reported_backlog,
-            download_bytes_per_s=self.downlink.latest_bytes_per_s if reports_downloads else 0,
+            download_bytes_per_s=self.downlink.latest_bytes_per_s,
         )
 
     def uplink(self) -> Text:

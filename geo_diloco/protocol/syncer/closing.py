@@ -3,8 +3,6 @@
 When the budget is trained, or another stop rule holds, the learners stop and submit all their work. A fragment's
 closing round waits for every learner that owes it work, until no bytes have moved for a time limit, or until a bound.
 If the stop rule does not hold afterwards, because a learner left with its share, training goes on.
-
-A learner older than 0.6.0 knows no limits. It keeps training, and the closing round takes one more delta from it.
 """
 
 from __future__ import annotations
@@ -147,7 +145,7 @@ class Closing:
 
     def greeted(self, peer: PeerId) -> None:
         """Review at once, so that a learner has its limit before its first step."""
-        if self._membership[peer].obeys_limits:
+        if self._membership[peer].trains:
             self._reviewed_at = None
 
     def advance(self, now: MonoMs, *, is_ending: bool) -> list[Effect]:
@@ -240,19 +238,18 @@ class Closing:
         return self._closes_early and rules.stop.tokens > 0 and len(learners) >= rules.sync.quorum
 
     def _remaining_tokens(self, expected: list[Member]) -> int:
-        reporting = [member for member in expected if member.obeys_limits]
-        return self._rounds.rules.stop.tokens - trained_tokens(self._ledger, self._inbox, reporting)
+        return self._rounds.rules.stop.tokens - trained_tokens(self._ledger, self._inbox, expected)
 
-    def _tokens_to_divide(self, reporting: list[Member]) -> int:
+    def _tokens_to_divide(self, expected: list[Member]) -> int:
         """Limits count from the learners' reports, so work that was merged ahead of those is still part of them.
 
         A limit that is too low is raised once it is reached, but by then the learner has hurried its schedule.
         """
         rules = self._rounds.rules
-        remaining = self._remaining_tokens(reporting)
+        remaining = self._remaining_tokens(expected)
         if remaining <= 0 or not schedules_end_at_limits(rules):
             return remaining
-        return remaining + sum(merged_unreported_tokens(member, self._ledger.num_elements) for member in reporting)
+        return remaining + sum(merged_unreported_tokens(member, self._ledger.num_elements) for member in expected)
 
     def _is_trained(self, learners: list[Member], expected: list[Member], now: MonoMs) -> bool:
         """Return whether merging the work trained so far would satisfy the stop rule."""
@@ -289,23 +286,21 @@ class Closing:
     # -- limits ---------------------------------------------------------------------------------------------------
 
     def _set_limits(self, learners: list[Member], expected: list[Member], now: MonoMs) -> list[Effect]:
-        obeying = [member for member in learners if member.obeys_limits]
         cadence = self._membership.cadence
         limits: dict[PeerId, int] = {}
         if cadence is not None and self._has_budget(learners):
-            reporting = [member for member in expected if member.obeys_limits]
-            limits = divide(self._tokens_to_divide(reporting), obeying, reporting, cadence, now)
+            limits = divide(self._tokens_to_divide(expected), learners, expected, cadence, now)
             limits = within_leads(limits, learners, cadence, self._rounds.rules)
         if self._absent:  # their work may complete the budget, so a learner that has reached its limit keeps it
-            obeying = [member for member in obeying if not _may_wait(member)]
-        sends = (self._send_limit(member, TrainingLimit(tokens=limits.get(member.peer)), now) for member in obeying)
+            learners = [member for member in learners if not _may_wait(member)]
+        sends = (self._send_limit(member, TrainingLimit(tokens=limits.get(member.peer)), now) for member in learners)
         return [effect for each in sends for effect in each]
 
     def _send_limit(self, member: Member, limit: TrainingLimit, now: MonoMs) -> list[Effect]:
         """Send a limit if it differs enough from the last one. Repeating it makes a held learner retry its uploads."""
         is_held = limit.is_closing or member.is_waiting
         is_repeat_due = is_held and now - member.limit_sent_at >= PROGRESS_MS
-        if not member.obeys_limits or not (is_repeat_due or _differs(member, limit)):
+        if not (is_repeat_due or _differs(member, limit)):
             return []
         member.limit = limit
         member.limit_sent_at = now
@@ -372,12 +367,10 @@ class Closing:
 
     def _owes(self, member: Member, fragment: FragmentId) -> bool:
         item = self._inbox.of_fragment(fragment).get(member.peer)
-        if member.obeys_limits and member.owed is None:
+        if member.owed is None:
             return True  # it has not stopped yet
         if item is not None:
             return not item.ready
-        if member.owed is None:
-            return member.is_active and member.keeps_up
         is_merged = self._ledger.merged_until.get((member.peer, fragment), 0) >= member.step
         return fragment in member.owed and not is_merged
 

@@ -99,7 +99,7 @@ class Collectors:
     def hello(self, peer: PeerId, hello: Hello, now: MonoMs) -> list[Effect]:
         """Register a peer and send it the table. A collector that connects again has dropped its work."""
         effects = self.disconnected(peer, now)
-        if self._standbys is None or hello.collectors == "unknown":
+        if self._standbys is None:
             return effects
         self._informed[peer] = None
         if hello.collectors == "offers" and hello.address:
@@ -199,9 +199,7 @@ class Collectors:
         return tuple(filter(None, map(self._trials.result, self._offers))) if self._runs_trials else ()
 
     def _replan(self, now: MonoMs) -> list[Effect]:
-        """Plan the assignment. Collectors are no help if most learners are too old to upload to them."""
-        informed = [each.peer in self._informed for each in self._membership.connected() if each.trains]
-        standbys = self._eligible if 2 * sum(informed) >= len(informed) else []
+        standbys = self._eligible
         limits: dict[ServerId, int] = {}
         if self._runs_trials:
             limits = {peer: self._trials.fragments_max(peer) for peer in standbys}

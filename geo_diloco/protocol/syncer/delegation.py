@@ -246,9 +246,8 @@ class Delegation:
         return [KeepLearnerLoss(result), *sends]
 
     def tell_newest(self, member: Member) -> list[Effect]:
-        """Name the newest loss's learners. A standby's release is unknown here, so `Links` spares the older ones."""
-        is_older_learner = member.trains and not member.obeys_limits
-        return [] if self.newest is None or is_older_learner else [self._send(member, self.newest)]
+        """Name the newest loss's learners."""
+        return [] if self.newest is None else [self._send(member, self.newest)]
 
     def _send(self, member: Member, message: Message) -> Send:
         return Send(member.peer, self._ledger.branch, self._ledger.term, message)

@@ -114,7 +114,6 @@ class Member:
     """The rounds that have waited for the learner in vain since its last delivery."""
     is_demoted: bool = False
     """Whether the learner delayed a round without delivering. Its claimed speed is then ignored until it delivers."""
-    obeys_limits: bool = False
     limit: TrainingLimit | None = None
     """The last limit that was sent over the current connection."""
     limit_sent_at: MonoMs = MonoMs(0)
@@ -342,8 +341,7 @@ class Membership:
     def volunteers_among(self, peers: Iterable[PeerId]) -> set[PeerId]:
         """Return the peers that may come and go.
 
-        A learner of an older release does not say, nor does one that has yet to find this syncer. It is taken to be
-        like most of those that have said.
+        A learner that has yet to find this syncer is taken to be like most of those that have said.
         """
         learners = (each for each in self._members.values() if each.trains)
         said = {each.peer: each.is_volunteer for each in learners if each.is_volunteer is not None}
@@ -376,7 +374,6 @@ class Membership:
         known.connected, known.disconnected_at, known.last_seen_at, known.said_goodbye = True, None, now, False
         known.returned_at = now if hello.step > 0 else None
         known.activity = "training"  # a paused learner says so again after every Welcome
-        known.obeys_limits = hello.trains and hello.obeys_limits
         known.limit = known.backlog = None
         known.is_evaluating = False
         known.step, known.tokens = max(known.step, hello.step), max(known.tokens, hello.tokens)
@@ -395,10 +392,10 @@ class Membership:
         if progress.step > member.step or member.step_time_us == 0:
             member.last_seen_at = now
             member.previous_step_time_us = member.step_time_us
-        member.evaluates = progress.evaluates if member.obeys_limits else "none"
-        member.is_accelerated = progress.is_accelerated and member.obeys_limits
+        member.evaluates = progress.evaluates if member.trains else "none"
+        member.is_accelerated = progress.is_accelerated and member.trains
         was_waiting = member.is_waiting
-        member.backlog = progress.backlog if member.obeys_limits else None
+        member.backlog = progress.backlog if member.trains else None
         if member.is_waiting != was_waiting:
             member.last_seen_at = now
         while member.merges and (member.backlog is None or member.merges[0].seq <= member.backlog.seq):
@@ -447,7 +444,7 @@ class Membership:
     def committed(self, entry: Commit) -> None:
         """Record the merged work that the participants' backlogs still include."""
         for each in entry.participants:
-            if (member := self._members.get(each.peer)) is not None and member.obeys_limits:
+            if (member := self._members.get(each.peer)) is not None and member.trains:
                 member.merges.append(RecentMerge(entry.header.seq, entry.fragment, each.tokens_unmerged))
 
     def disconnected(self, peer: PeerId, now: MonoMs) -> None:

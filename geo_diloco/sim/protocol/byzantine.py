@@ -273,7 +273,6 @@ class HostilePeers(Watch):
             head_seq=Seq(10**9),
             undecided=(claim,),
             proof="",
-            obeys_limits=True,
         )
 
     def _progress(self) -> Progress:

@@ -80,8 +80,6 @@ class HostPlan:
     egress_ms: int = 0
     """Time that a blob takes out of a serving host if it has the host's uplink to itself. 0 means unlimited."""
     elects: bool = False
-    predates_collectors: bool = False
-    """Whether the host runs a release that uploads only to the syncer."""
     is_firewalled: bool = False
     """Whether the host announces an address that no peer can dial."""
     rate_ppm: int = 0
@@ -316,9 +314,7 @@ def _hosts(rng: random.Random, num_hosts: int) -> tuple[HostPlan, ...]:
             hosts.append(HostPlan(serves=True, elects=True, rate_ppm=rate_ppm))
         else:
             step_ms = rng.choice((60, 100, 150, 400))
-            hosts.append(
-                HostPlan(step_ms=step_ms, elects=rng.random() < 0.5, rate_ppm=rate_ppm, predates_collectors=index == 6)
-            )
+            hosts.append(HostPlan(step_ms=step_ms, elects=rng.random() < 0.5, rate_ppm=rate_ppm))
     return tuple(hosts)
 
 

@@ -502,17 +502,7 @@ class Process(SimProcess):
             self._seek_soon((200, 900))
             return
         self.syncer_peer, self._syncer_link = peer, link
-        knows_collectors = self.world.plan.uses_collectors and not self.host.plan.predates_collectors
-        knows_limits = not self.host.plan.predates_collectors
-        self.handle(
-            Connected(
-                peer,
-                seeking=True,
-                knows_collectors=knows_collectors,
-                knows_limits=knows_limits,
-                takes_dense_closing=knows_limits,
-            )
-        )
+        self.handle(Connected(peer, seeking=True))
 
     def _poll_directory(self) -> None:
         """Report the directory's candidates to the core, and repeat every few seconds."""

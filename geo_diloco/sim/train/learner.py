@@ -224,7 +224,7 @@ class SimLearnerProcess(TrainingProcess):
         link = SimControlLink(self.clock, self, self._syncer, lambda: self.machine.delay_ms)
         self.links[self._syncer.peer] = self._syncer.links[self.peer] = link
         self._syncer.handle(Connected(self.peer))
-        self.handle(Connected(self._syncer.peer, seeking=True, knows_limits=True))
+        self.handle(Connected(self._syncer.peer, seeking=True))
 
     def _reconnect(self) -> None:
         self.links.clear()

@@ -12,7 +12,7 @@ from geo_diloco.protocol.amendments import Changes
 from geo_diloco.protocol.effects import Note, Send
 from geo_diloco.protocol.events import BytesMoved, SampleTaken, StepDone
 from geo_diloco.protocol.identity import HelloInfo
-from geo_diloco.protocol.messages import Contribution, Progress, TrainingLimit
+from geo_diloco.protocol.messages import Contribution, TrainingLimit
 from geo_diloco.protocol.reasons import Why
 from geo_diloco.sim.protocol import world
 from geo_diloco.sim.protocol.plans import FOUNDER, HostPlan, Plan, PlannedFault, learners
@@ -206,15 +206,6 @@ def test_a_failover_in_the_closing_round_loses_no_work(stop):
     ending = Ending(plan, lambda run: run.world.syncer().crash(with_host=False))
     assert ending.outcome.num_elections >= 1
     ending.assert_all_work_is_merged()
-
-
-def test_an_older_learner_gets_no_limit_and_is_in_every_closing_round():
-    ending = Ending(plan_of((*learners(STEP_MS, STEP_MS), HostPlan(step_ms=STEP_MS, predates_collectors=True))))
-    old = ending.run.world.hosts[3].peer
-    assert not any(to == old and isinstance(message, TrainingLimit) for _, to, message in ending.messages)
-    assert all(each.backlog is None for by, _, each in ending.messages if by == old and isinstance(each, Progress))
-    assert ending.outcome.participants[-4:] == (3, 3, 3, 3)
-    assert ending.ledger.tokens_total() >= BUDGET
 
 
 def test_a_very_slow_learner_does_not_delay_the_end():

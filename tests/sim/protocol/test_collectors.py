@@ -15,7 +15,6 @@ from geo_diloco.sim.protocol.run import Run
 from geo_diloco.sim.protocol.world import Watch
 
 STANDBY = HostPlan(serves=True, elects=True)
-OLD_LEARNER = HostPlan(step_ms=100, predates_collectors=True)
 FAULT_MS = 10_000
 
 
@@ -179,18 +178,6 @@ def test_a_round_opens_while_a_collector_merges_the_only_other_one():
         world.clock.run(world.clock.now + 100)
     world.clock.run(world.clock.now + 1_500)
     assert seen.effects[RoundOpen] > stalled[0]
-
-
-def test_the_syncer_passes_on_the_uploads_of_an_older_learner():
-    seen = Recorder(shared_plan((*learners(100, 100), OLD_LEARNER)))
-    seen.go_without_loss(gap_ms=1_500)
-    assert seen.effects[FetchContribution] > 30 and seen.codes["collector_dropped"] == 0
-
-
-def test_the_syncer_merges_alone_if_most_learners_are_older():
-    seen = Recorder(shared_plan((*learners(100), OLD_LEARNER, OLD_LEARNER)))
-    seen.go_without_loss(gap_ms=1_500)
-    assert set(seen.merges) == {0}
 
 
 @pytest.mark.parametrize(("num_blocked", "is_dropped"), [(1, False), (3, True)])

@@ -57,6 +57,7 @@ from geo_diloco.protocol.events import (
 from geo_diloco.protocol.identity import HelloInfo, LocalPeer
 from geo_diloco.protocol.messages import (
     Allotment,
+    Backlog,
     BlobRef,
     Contribution,
     Durable,
@@ -256,6 +257,14 @@ class Syncing(Single):
 
     def hear(self, message: Message, sender: PeerId = ANN, boot: BootId = BOOT, **fence: object) -> list[Effect]:
         return super().hear(message, sender, boot, **fence)
+
+    def asked_to_close(self) -> RoundOpen:
+        """Like `asked`, for a run's last round. The learner then reports that it has stopped to hand in its work."""
+        asked = self.asked()
+        step = self.now // 100
+        backlog = Backlog(seq=self.core.ledger.seq, tokens=10 * step, is_waiting=True, fragments=(asked.fragment,))
+        self.hear(replace(progress(step), backlog=backlog))
+        return asked
 
     def merged(self, merge: Merge) -> list[Effect]:
         return self.give(merged(merge))

@@ -357,7 +357,8 @@ def test_a_stop_rule_that_is_reached_already_ends_the_run() -> None:
 
 def test_a_run_that_is_about_to_end_can_be_prolonged() -> None:
     syncing = Syncing.founding(stop=StopSpec(commits=1))
-    merge = merging(syncing)
+    syncing.join()
+    (merge,) = only(syncing.hand_in(contribution(base=syncing.asked_to_close().base, fragment=1)), Merge)
     syncing.slow = frozenset({Seal})
     (commit,) = only(syncing.merged(merge), Seal)
     syncing.give(asked(syncing, commits=5))

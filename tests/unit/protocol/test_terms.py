@@ -220,7 +220,7 @@ def test_standbys_that_store_the_chain_join_the_roster() -> None:
 def test_no_roster_is_changed_after_the_end() -> None:
     syncing = Syncing.founding(stop=StopSpec(commits=1))
     syncing.join(ANN)
-    asked = syncing.asked()
+    asked = syncing.asked_to_close()
     syncing.merged(only(syncing.hand_in(contribution(ANN, base=asked.base, fragment=1)), Merge)[0])
     assert syncing.core.ledger.finished is not None
     assert only(stand_by(syncing, 1) + stand_by(syncing, 7_000) + stand_by(syncing, 7_000), Seal) == []

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from geo_diloco.protocol.events import EvaluationTimed
-from geo_diloco.protocol.messages import Audit, Audited, AuditReport, AuditRequest, Hello, Progress
+from geo_diloco.protocol.messages import Audit, Audited, AuditReport, AuditRequest, Progress
 from geo_diloco.protocol.reasons import Why
 from geo_diloco.protocol.syncer.audit_panel import PATIENCE_MS_MIN
 from tests.support.protocol.screened import ODD, PEERS, Rounds, Work
@@ -24,8 +24,6 @@ class GpuRounds(Rounds):
         hear = syncing.hear
 
         def hear_offers(message, sender):
-            if isinstance(message, Hello):
-                message = replace(message, obeys_limits=True)
             if isinstance(message, Progress):
                 message = replace(message, evaluates="exact", is_accelerated=sender in with_gpu)
             return hear(message, sender)

@@ -21,7 +21,7 @@ class InOrder:
 
 
 class Fleet:
-    """Learners "0", "1" and so on, fastest first. An offer of None stands for a released learner."""
+    """Learners "0", "1" and so on, fastest first."""
 
     def __init__(self, *offers, lottery=None):
         self.ledger = Ledger()
@@ -31,9 +31,7 @@ class Fleet:
         texts = dict.fromkeys(("layout_digest", "host", "software", "address", "proof"), "")
         counts = {"step": 1, "tokens": 1}
         for index, offer in enumerate(offers):
-            hello = Hello(
-                wire_version=0, trains=True, head_seq=0, undecided=(), obeys_limits=bool(offer), **texts, **counts
-            )
+            hello = Hello(wire_version=0, trains=True, head_seq=0, undecided=(), **texts, **counts)
             self.members.hello(str(index), "boot", hello, 0)
             self.hello = hello
             progress = Progress(
@@ -41,7 +39,7 @@ class Fleet:
                 upload_bytes_per_s=0,
                 loss=None,
                 cursor=0,
-                evaluates=offer or "none",
+                evaluates=offer,
                 **counts,
             )
             self.members.progress(str(index), progress, 0)
@@ -61,7 +59,7 @@ def receivers(effects):
 
 @pytest.mark.parametrize("wrong", [0.0, -1.0, 1e300, None])
 def test_three_of_eight_measure_and_one_wrong_answer_does_not_count(wrong):
-    fleet = Fleet(None, "none", "quantized", *["exact"] * 5)
+    fleet = Fleet("none", "none", "quantized", *["exact"] * 5)
     assert fleet.ask() == "345"
     for peer, loss in {"7": 0.0, "3": wrong, "4": 2.0, "5": 2.0}.items():
         assert fleet.delegation.conclude(1) is None
@@ -69,7 +67,7 @@ def test_three_of_eight_measure_and_one_wrong_answer_does_not_count(wrong):
     result = fleet.delegation.conclude(1)
     assert result.loss == 2.0
     assert result.peers == ("3", "4", "5")
-    assert receivers(fleet.delegation.announce(result)) == "1234567"
+    assert receivers(fleet.delegation.announce(result)) == "01234567"
 
 
 def test_a_new_syncer_waits_briefly_for_three_offers():
@@ -83,14 +81,14 @@ def test_a_new_syncer_waits_briefly_for_three_offers():
 
 def test_standbys_learn_who_measured():
     fleet = Fleet("exact")
-    fleet.members.hello("S", "boot", replace(fleet.hello, trains=False, obeys_limits=False), 0)
+    fleet.members.hello("S", "boot", replace(fleet.hello, trains=False), 0)
     fleet.ask()
     fleet.answer("0", 2.0)
     assert receivers(fleet.delegation.announce(fleet.delegation.conclude(1))) == "0S"
 
 
 def test_the_syncer_measures_if_no_learner_can():
-    assert not Fleet(None, "none").delegation.is_in_charge
+    assert not Fleet("none", "none").delegation.is_in_charge
 
 
 def measured(*pauses_ms):

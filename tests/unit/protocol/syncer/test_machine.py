@@ -322,7 +322,7 @@ def test_a_merge_that_fails_without_a_culprit_is_retried_after_a_delay() -> None
 def test_a_run_finishes_exactly_at_its_commit_limit() -> None:
     syncing = Syncing.founding(stop=StopSpec(commits=1))
     syncing.join()
-    asked = syncing.asked()
+    asked = syncing.asked_to_close()
     (merge,) = only(syncing.hand_in(answer(asked)), Merge)
     effects = syncing.merged(merge)
     assert [type(seal.entry) for seal in only(effects, Seal)] == [Commit, Finished]
@@ -360,7 +360,7 @@ def test_the_snapshot_ledger_excludes_the_finishing_entry() -> None:
     """A peer that started from a later snapshot would miss the end and train for ever."""
     syncing = Syncing.founding(stop=StopSpec(commits=1))
     syncing.join()
-    syncing.merged(only(syncing.hand_in(answer(syncing.asked())), Merge)[0])
+    syncing.merged(only(syncing.hand_in(answer(syncing.asked_to_close())), Merge)[0])
     ledger, state = syncing.core.ledger, syncing.core.state_ledger()
     assert state is not None and (ledger.finished, state.finished) == (Why.COMMIT_LIMIT(1), None)
     assert (state.seq, state.heads, state.tokens) == (ledger.seq - 1, ledger.heads, ledger.tokens)
@@ -377,7 +377,7 @@ def test_no_round_opens_after_the_run_has_finished() -> None:
 def test_an_evaluation_after_the_end_is_not_recorded() -> None:
     syncing = Syncing.founding(stop=StopSpec(commits=1))
     syncing.join()
-    syncing.merged(only(syncing.hand_in(answer(syncing.asked())), Merge)[0])
+    syncing.merged(only(syncing.hand_in(answer(syncing.asked_to_close())), Merge)[0])
     assert syncing.core.ledger.finished is not None
     assert only(syncing.give(Evaluated(syncing.core.ledger.seq, 2.0)), Seal) == []
 
@@ -396,7 +396,7 @@ def test_a_due_fragment_sets_no_deadline_while_the_run_is_ending() -> None:
     syncing = Syncing.founding(stop=StopSpec(commits=1))
     syncing.slow = frozenset({Evaluate})
     syncing.join()
-    (merge,) = only(syncing.hand_in(answer(syncing.asked())), Merge)
+    (merge,) = only(syncing.hand_in(answer(syncing.asked_to_close())), Merge)
     syncing.merged(merge)
     syncing.pass_time(5_000)
     syncing.hear(progress(60))
