@@ -16,7 +16,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal, NewType
 
-from geo_diloco.manifest.arithmetic import Sum, sum_in_order
+from geo_diloco.manifest.arithmetic import sum_in_order
 from geo_diloco.manifest.codecs import DEFAULT_CODEC, CodecName, DenseCodecName
 
 PeerId = NewType("PeerId", str)
@@ -743,11 +743,6 @@ class RunRules:
     """The learners' scripts bring the data, so the run is over when they are."""
     revision: int = CORE_REVISION
     """Not in the manifest. It differs from `CORE_REVISION` only in the rules that a tape has recorded."""
-
-    @property
-    def add_up(self) -> Sum:
-        """The function with which the core sums floats."""
-        return sum_in_order
 
 
 _NAMES_CODE = frozenset({"auto_map", "trust_remote_code", "attn_implementation", "experts_implementation"})

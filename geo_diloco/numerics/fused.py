@@ -23,7 +23,6 @@ from torch import Tensor
 
 from geo_diloco.errors import FrameError, NonFiniteFrame
 from geo_diloco.manifest import CodecSpec, Digest
-from geo_diloco.manifest.arithmetic import sum_in_order
 from geo_diloco.manifest.codecs import SPARSE_BLOCK, kept_per_block
 from geo_diloco.numerics.codecs import frame as codec
 from geo_diloco.numerics.codecs import sparse
@@ -329,7 +328,7 @@ def products(first: ReadChunk, second: ReadChunk, num_elements: int) -> tuple[fl
     from geo_diloco.numerics import kernels
 
     rows = map_chunks(lambda span: kernels.products(first(span), second(span), span.stop - span.start), num_elements)
-    dot, first_squares, second_squares = (float(sum_in_order(column)) for column in zip(*rows, strict=True))
+    dot, first_squares, second_squares = (float(sum(column)) for column in zip(*rows, strict=True))
     return dot, first_squares, second_squares
 
 
@@ -340,7 +339,7 @@ def subtract(first: Tensor, second: Tensor, out: Tensor, factors: tuple[float, f
     a, b, target = (codec.writable(each, len(out)) for each in (first.contiguous(), second.contiguous(), out))
     a_factor, b_factor = map(np.float32, factors)
     squares = map_chunks(lambda span: kernels.subtract(a[span], b[span], a_factor, b_factor, target[span]), len(out))
-    return math.sqrt(sum_in_order(squares))
+    return math.sqrt(sum(squares))
 
 
 def correct_(weights: Tensor, carry: Tensor, factor: float, theta: Tensor) -> None:

@@ -141,7 +141,6 @@ class PeerMachine:
             entries_kept=local_peer.entries_kept,
             only_peer=None if local_peer.may_serve else peer,
             gain_max=rules.outer.gain_max,
-            add_up=rules.add_up,
         )
         self._learner = (
             LearnerMachine(peer, rules, self.ledger, saves_allotment=local_peer.saves_allotment)

@@ -27,7 +27,6 @@ from torch import Tensor
 
 from geo_diloco.errors import BlobError, DigestMismatch, FrameError, LocalProtocolError, NonFiniteFrame
 from geo_diloco.manifest import CodecSpec, Digest, FragmentId, LateForm, PeerId, RunManifest, Version
-from geo_diloco.manifest.arithmetic import sum_in_order
 from geo_diloco.manifest.codecs import SPARSE_BLOCK
 from geo_diloco.numerics import fused, outer
 from geo_diloco.numerics.buffers import zero_vector
@@ -484,7 +483,7 @@ class OuterState:
             frame=step.frame,
             state_digest=step.preview.state_digest,
             momentum_digest=step.preview.momentum_digest,
-            rbar=sum_in_order(norms) / len(norms) if norms else 0.0,
+            rbar=sum(norms) / len(norms) if norms else 0.0,
             rho=step.rho,
         )
 

@@ -6,7 +6,6 @@ from collections import deque
 from typing import NamedTuple
 
 from geo_diloco.manifest import FragmentId, PeerId, RunId, Version
-from geo_diloco.manifest.arithmetic import Sum
 from geo_diloco.protocol.chain.former import ExactWork, FormerContributors
 from geo_diloco.protocol.chain.ledger import BASES_KEPT, Ledger
 from geo_diloco.protocol.chain.plausibility import LENGTHS_KEPT
@@ -93,7 +92,7 @@ class OwnWork(NamedTuple):
     undecided: Contribution | None
 
 
-def gap_commit(before: Ledger, after: Ledger, fragment: FragmentId, own: OwnWork | None, add_up: Sum) -> Commit:
+def gap_commit(before: Ledger, after: Ledger, fragment: FragmentId, own: OwnWork | None) -> Commit:
     """Return one synthetic commit that stands for all commits of a fragment that loading a chain base skips.
 
     The commit has no update. It lets the `Fold` and the learner's token accounts move from `before` to `after`.
@@ -115,7 +114,7 @@ def gap_commit(before: Ledger, after: Ledger, fragment: FragmentId, own: OwnWork
         quorum_wait_ms=0,
         grace_ms=0,
         close_reason="",
-        rbar=add_up(lengths) / max(1, len(lengths)),
+        rbar=sum(lengths) / max(1, len(lengths)),
         rho=head.rho,
         rollback=head.rollback,
         tokens_total=after.tokens_total(),

@@ -13,7 +13,6 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from geo_diloco.manifest import BranchId, Digest, FragmentId, MonoMs, PeerId, Seq, Term, Version
-from geo_diloco.manifest.arithmetic import Sum, sum_in_order
 from geo_diloco.protocol.amendments import newest_number
 from geo_diloco.protocol.ballots import Head, Rank, Root
 from geo_diloco.protocol.chain.base import OwnWork, gap_commit, ledger_from
@@ -111,7 +110,6 @@ class Chain:
         entries_kept: int = ENTRIES_KEPT,
         only_peer: PeerId | None = None,
         gain_max: float = 0.0,
-        add_up: Sum = sum_in_order,
     ) -> None:
         """Create an empty chain.
 
@@ -121,7 +119,6 @@ class Chain:
         """
         self.election = election
         self._retention = retention
-        self._add_up = add_up
         self._on_folded = on_folded
         self._on_rewound = on_rewound
         self.ledger = Ledger(gain_max=gain_max, only=only_peer)
@@ -453,14 +450,14 @@ class Chain:
         ledger = self.ledger
         outcome: Outcome = []
         for p, head in enumerate(after.heads):
-            commit = gap_commit(ledger, after, FragmentId(p), own[p] if own else None, self._add_up)
+            commit = gap_commit(ledger, after, FragmentId(p), own[p] if own else None)
             is_new = not ledger.heads or head.version > ledger.heads[p].version
             if is_new and not self.fold.contains(commit):
                 self._on_folded(commit)
                 outcome += self.fold.skip(commit, head.base)
         ledger.copy_from(after)
         # Reported last, so that no checkpoint resumes at the base before every gap is adopted.
-        self._on_folded(gap_commit(ledger, ledger, FragmentId(0), None, self._add_up))
+        self._on_folded(gap_commit(ledger, ledger, FragmentId(0), None))
         self._tail.clear()
         self._history = History(ledger.copy(), entries_kept=self._entries_kept)
         return [*outcome, *self.fold.revert([head.version for head in ledger.heads])]

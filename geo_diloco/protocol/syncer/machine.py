@@ -676,7 +676,7 @@ class SyncerMachine:
             tokens_total = ledger.tokens_total(round_.fragment, more=more)
             # A term's first commit may precede every step report, and so the start of the stop rule's clock.
             progress = max(ledger.progress, self._stop_rule.progress(tokens_total, ledger.num_commits + 1, now))
-            commit = commit_of(round_, merged, header, self._rules.add_up, tokens_total=tokens_total, progress=progress)
+            commit = commit_of(round_, merged, header, tokens_total=tokens_total, progress=progress)
             commit = replace(commit, rollback=ledger.heads[round_.fragment].rollback)
             return replace(
                 commit, leases=self._allocator.flush(header.seq, self._now), standings=self._standings.flush()

@@ -5,7 +5,6 @@ from __future__ import annotations
 from dataclasses import dataclass, field, replace
 
 from geo_diloco.manifest import Digest, FragmentId, MonoMs, OuterSpec, PeerId, SyncSpec, Version
-from geo_diloco.manifest.arithmetic import Sum
 from geo_diloco.protocol.chain.plausibility import Counted
 from geo_diloco.protocol.effects import MergeInput
 from geo_diloco.protocol.events import Merged
@@ -156,9 +155,9 @@ def merge_inputs(closing: ClosedRound) -> tuple[MergeInput, ...]:
     )
 
 
-def participants(closing: ClosedRound, add_up: Sum) -> tuple[Participant, ...]:
+def participants(closing: ClosedRound) -> tuple[Participant, ...]:
     """Return the participants as the commit lists them. Their weights sum to the merge's portion."""
-    total = add_up(counted.weight for counted in closing.counted)
+    total = sum(counted.weight for counted in closing.counted)
     return tuple(
         Participant(
             peer=item.contribution.id.peer,
@@ -177,9 +176,7 @@ def participants(closing: ClosedRound, add_up: Sum) -> tuple[Participant, ...]:
     )
 
 
-def commit_of(
-    round_: Round, merged: Merged, header: EntryHeader, add_up: Sum, *, tokens_total: int, progress: float
-) -> Commit:
+def commit_of(round_: Round, merged: Merged, header: EntryHeader, *, tokens_total: int, progress: float) -> Commit:
     """Return the commit entry of a merged round."""
     closing = round_.closing
     assert closing is not None
@@ -194,7 +191,7 @@ def commit_of(
         momentum_digest=merged.momentum_digest,
         eta=closing.outer.eta,
         mu=closing.outer.mu,
-        participants=participants(closing, add_up),
+        participants=participants(closing),
         left_out=closing.left_out,
         quorum_wait_ms=closing.quorum_wait_ms,
         grace_ms=closing.grace_ms,

@@ -29,7 +29,6 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 
 from geo_diloco.manifest import FragmentId, MonoMs, PeerId, RunRules
-from geo_diloco.manifest.arithmetic import Sum, sum_in_order
 from geo_diloco.protocol.chain.ledger import Ledger
 from geo_diloco.protocol.chain.plausibility import (
     BATCH_FACTOR,
@@ -85,9 +84,7 @@ def weight_cap(weights: Sequence[float], reference: float) -> float:
     return WEIGHT_FACTOR * max(median, min(reference, RATE_FACTOR * median))
 
 
-def portion(
-    present: Sequence[float], absent: Sequence[float | None], reference: float = 0.0, add_up: Sum = sum_in_order
-) -> float:
+def portion(present: Sequence[float], absent: Sequence[float | None], reference: float = 0.0) -> float:
     """Return the participants' share of the weight of all training learners.
 
     An unknown weight counts as the median participant's. Every weight is limited by `weight_cap`, so a learner that
@@ -98,8 +95,8 @@ def portion(
     median = lower_median(present)
     missing = [median if weight is None else weight for weight in absent]
     weight_max = weight_cap([*present, *missing], reference)
-    held = add_up(min(weight, weight_max) for weight in present)
-    return held / (held + add_up(min(weight, weight_max) for weight in missing))
+    held = sum(min(weight, weight_max) for weight in present)
+    return held / (held + sum(min(weight, weight_max) for weight in missing))
 
 
 NEWCOMER_RATIO = 0.5
@@ -115,7 +112,6 @@ class WeightPolicy:
 
     def __init__(self, rules: RunRules, ledger: Ledger, membership: Membership) -> None:
         self._rules, self._ledger, self._membership = rules, ledger, membership
-        self._add_up = rules.add_up
         self._away_ms = 0
         self._rate_scale = 1 if rules.script is None else SAMPLE_RATE_SCALE
         self._earlier_peers: frozenset[PeerId] = frozenset()
@@ -207,7 +203,7 @@ class WeightPolicy:
         for peer, item, each in zip(peers, taken, counted, strict=True):
             scale = min(each.scale, delta.scale if (delta := evidence.get(peer)) else 1.0)
             screened.append(replace(each, weight=weights[peer], scale=scale, norm=item.norm * scale))
-        return tuple(screened), min(1.0, self._add_up(weights[peer] for peer in peers) / self._add_up(weights.values()))
+        return tuple(screened), min(1.0, sum(weights[peer] for peer in peers) / sum(weights.values()))
 
     def _limit_by_standing(self, claimed: dict[PeerId, float], fragment: FragmentId) -> dict[PeerId, float]:
         """Return the claimed weights, reduced according to each learner's screening results and standing."""
@@ -220,15 +216,15 @@ class WeightPolicy:
             allowance = conduct.allowance if conduct and peer in recorded else 1.0
             factor = standings.factor(peer) * (delta.weight_factor if delta else 1.0)
             weights[peer] = factor * min(weight, ceiling, WEIGHT_FACTOR * median * allowance)
-        newcomers_max = NEWCOMER_RATIO * self._add_up(weights[peer] for peer in recorded)
-        new = self._add_up(weight for peer, weight in weights.items() if peer not in recorded)
+        newcomers_max = NEWCOMER_RATIO * sum(weights[peer] for peer in recorded)
+        new = sum(weight for peer, weight in weights.items() if peer not in recorded)
         share = newcomers_max / new if 0 < newcomers_max < new else 1.0
         return {peer: weight * (1.0 if peer in recorded else share) for peer, weight in weights.items()}
 
     def rbar_min(self, counted: Sequence[Counted], fragment: FragmentId) -> float:
         if self._membership.cadence is None:
             return 0.0
-        mean = self._add_up(each.weight * each.norm for each in counted) / self._add_up(each.weight for each in counted)
+        mean = sum(each.weight * each.norm for each in counted) / sum(each.weight for each in counted)
         return max(mean, self.screen.fragments[fragment].typical_norm)
 
     def _typical_norms(self, fragment: FragmentId) -> Sequence[float]:
@@ -254,7 +250,7 @@ class WeightPolicy:
             return 1.0
         interval, by_tokens = self._interval(), self._rules.sync.token_weights
         missing = [interval.weight(self._pace(peer)) if by_tokens else 1.0 for peer in absent]
-        return portion([each.weight for each in counted], missing, self._reference_weight(), self._add_up)
+        return portion([each.weight for each in counted], missing, self._reference_weight())
 
     @property
     def _weighs_absent(self) -> bool:
