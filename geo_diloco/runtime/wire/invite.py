@@ -19,13 +19,14 @@ from pathlib import Path
 from geo_diloco.common.public_url import is_public_url
 from geo_diloco.errors import InviteError, RefusedError, RemoteProtocolError
 from geo_diloco.manifest import RunId
+from geo_diloco.migrations.invites import upgrade_invite
 from geo_diloco.runtime.wire.credentials import Grant, from_base64, to_base64, token_key
 from geo_diloco.runtime.wire.invite_source import invite_text, is_indirect
-from geo_diloco.runtime.wire.urls import is_bootstrap_url, is_relayed, relay_urls, url_from_address
+from geo_diloco.runtime.wire.urls import is_bootstrap_url, relay_urls, url_from_address
 
 PREFIX = "gd1-"
 GROUP_FIELD = "group"
-"""Marks the invite of a group (`group.py`). An older release says that it is too old for it."""
+"""Marks the invite of a group (`group.py`)."""
 CHECK_BYTES = 4
 LENGTH_MAX = 8192
 """Maximum characters in an invite."""
@@ -57,7 +58,7 @@ class Invite:
     grant: Grant | None = None
     """The owner's grant for the key of `secret` or `token`."""
     tls: bool = False
-    """The run requires TLS. Releases without TLS refuse an invite that has this field."""
+    """The run requires TLS."""
     bootstrap_urls: tuple[str, ...] = ()
     """HTTP addresses of bootstraps. They lead to the DHT, and serve its records to machines that can't reach it."""
     public_url: str = ""
@@ -134,10 +135,10 @@ class Invite:
             fields["contacts"] = list(self.contacts)
         if self.bootstrap_urls:
             fields["bootstrap_urls"] = list(self.bootstrap_urls)
-        if self.tls:  # older releases refuse an unknown field, but take any value of this one
-            fields["tls"] = {"public_url": self.public_url} if self.public_url else True
-        if any(map(is_relayed, self.contacts)):
-            fields["relay"] = True  # makes an older release say that it is too old
+        if self.tls:
+            fields["tls"] = True
+        if self.tls and self.public_url:
+            fields["public_url"] = self.public_url
         if self.secret:
             fields["secret"] = self.secret
         if self.grant is not None:
@@ -152,14 +153,14 @@ class Invite:
             raise InviteError(
                 "invite: it is a group's, which only `join` and `doctor` take; here, give a run's name or invite"
             )
+        upgrade_invite(fields)
         run, bootstraps = fields.pop("run", None), fields.pop("bootstraps", None)
         token, name = fields.pop("token", ""), fields.pop("name", "")
         secret, grant = fields.pop("secret", ""), fields.pop("grant", "")
         if not isinstance(secret, str) or not isinstance(grant, str):
             raise InviteError("invite: secret and grant must be text; ask for a new one")
         tls = fields.pop("tls", False)
-        public_url = str(tls.get("public_url", "")) if isinstance(tls, dict) else ""
-        fields.pop("relay", None)
+        public_url = str(fields.pop("public_url", ""))
         contacts = fields.pop("contacts", [])
         if not isinstance(contacts, list) or not all(isinstance(address, str) for address in contacts):
             raise InviteError("invite: contacts must be a list of addresses; ask for a new one")

@@ -65,12 +65,14 @@ def test_a_location_that_holds_anything_to_lose_is_refused(tmp_path):
     assert (tmp_path / "site/index.html").read_text() == "mine"
 
 
-def test_the_url_adds_no_field_that_a_released_peer_would_refuse():
+def test_the_url_is_a_field_and_is_still_found_in_a_stored_invite():
     text = replace(INVITE, public_url=URL).to_string()
     assert Invite.parse(text).public_url == URL
-    assert decode_fields(text).keys() == decode_fields(INVITE.to_string()).keys()
+    assert decode_fields(text)["public_url"] == URL
+    stored = decode_fields(INVITE.to_string()) | {"tls": {"public_url": URL}, "relay": True}
+    assert Invite.parse(encode_fields(stored)) == Invite.parse(text)
     with pytest.raises(InviteError, match="public URL"):
-        Invite.parse(encode_fields(decode_fields(text) | {"tls": {"public_url": "ftp://host/run"}}))
+        Invite.parse(encode_fields(decode_fields(text) | {"public_url": "ftp://host/run"}))
 
 
 def test_the_public_invite_has_no_secret_and_no_local_address():
