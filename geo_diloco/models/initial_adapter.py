@@ -66,7 +66,7 @@ def _with_base(spec: ModelSpec, note: Callable[[str], None]) -> ModelSpec:
     if spec.pretrained is None or spec.config is not None or (path := find_file(spec, _CONFIG)) is None:
         return spec
     config = _read_config(name, path)
-    base = _base_of(name, config)
+    base = base_of_adapter(name, config)
     lora = replace(_settings_of(name, config, _weights_file(spec)), adapter=name)
     if is_hub_name(name):
         lora = replace(lora, adapter_revision=path.parent.name)  # the cache names a snapshot's folder after its commit
@@ -162,7 +162,8 @@ def _refuse(name: str, problem: str) -> NoReturn:
     )
 
 
-def _base_of(name: str, config: Mapping[str, Any]) -> str:
+def base_of_adapter(name: str, config: Mapping[str, Any]) -> str:
+    """Return the folder or hub name of the base that an adapter's config names. Raises ModelError."""
     base = config.get("base_model_name_or_path")
     if isinstance(base, str) and base:
         for folder in (os.path.expanduser(base), os.path.join(os.path.dirname(os.path.abspath(name)), base)):
@@ -170,10 +171,11 @@ def _base_of(name: str, config: Mapping[str, Any]) -> str:
                 return os.path.abspath(folder)
         if is_hub_name(base):
             return base
-    raise ModelError(
-        f"the adapter {name} names the base {base!r}, which is neither a folder here nor a hub name; correct "
-        "base_model_name_or_path in its adapter_config.json"
-    )
+    named = f"the base {base!r}, which is neither a folder here nor a hub name" if base else "no base"
+    remedy = "correct base_model_name_or_path in its adapter_config.json"
+    if Path(name, "config.json").expanduser().exists():  # as torchtune writes it
+        remedy += ", or to use the whole model beside it, move the adapter_* files out of that folder"
+    raise ModelError(f"the adapter {name} names {named}", remedy=remedy)
 
 
 def _weights_file(adapter: ModelSpec) -> Path:

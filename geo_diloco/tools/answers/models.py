@@ -28,6 +28,7 @@ from geo_diloco.models.builder import build_model, make_config
 from geo_diloco.models.conversation import ChatModel, fit_embeddings, load_placed, with_adapter
 from geo_diloco.models.frozen import Placement
 from geo_diloco.models.hub import find_file, with_config
+from geo_diloco.models.initial_adapter import base_of_adapter
 from geo_diloco.node.folder.prompting import read_prompting
 from geo_diloco.node.folder.rundir import RunDir, read_manifest
 from geo_diloco.node.machine.hardware import likely_device
@@ -115,7 +116,7 @@ class ChatOpener:
 
     def _open_adapter(self, folder: Path) -> dict[str, ChatModel]:
         config = _read_json(folder / ADAPTER_CONFIG)
-        base = ModelSpec(pretrained=str(config.get("base_model_name_or_path")), revision=config.get("revision"))
+        base = ModelSpec(pretrained=base_of_adapter(str(folder), config), revision=config.get("revision"))
         tokenizer = open_tokenizer(str(folder)) if has_tokenizer(folder) else _tokenizer_of(base)
         base = with_config(base)
         chat = self._load(base, tokenizer)

@@ -1,6 +1,7 @@
 """A model's files load whole or not at all, on every path that reads them."""
 
 import json
+import shutil
 from dataclasses import replace
 
 import peft
@@ -216,3 +217,17 @@ def test_an_adapter_of_the_multimodal_class_changes_the_answers(tmp_path):
     model, folder = save_adapter(base, transformers.AutoModelForImageTextToText)
     expected = logits(model)
     torch.testing.assert_close(logits(ask(folder))[..., : expected.shape[2]], expected, atol=1e-4, rtol=1e-4)
+
+
+@pytest.mark.parametrize("reader", [found, ask])
+def test_an_adapter_without_a_base_points_to_the_whole_model_beside_it(base, reader):
+    expected = logits(load_pretrained(ModelSpec(pretrained=str(base))))
+    _, adapter = save_adapter(base)
+    configure(adapter / "adapter_config.json", base_model_name_or_path=None)
+    shutil.copytree(adapter, base, dirs_exist_ok=True)
+    with pytest.raises(ModelError, match=r"names no base.*move the adapter_\* files"):
+        reader(base)
+    for path in base.glob("adapter_*"):
+        path.unlink()
+    shutil.rmtree(base.parent / "assets", ignore_errors=True)
+    torch.testing.assert_close(logits(reader(base)), expected)
