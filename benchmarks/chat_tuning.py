@@ -161,7 +161,7 @@ def main() -> None:
     folder, path = options.folder, options.folder / "run.toml"
     folder.mkdir(parents=True)
     unseen = write_chats(folder / "chats.jsonl", options.chats, options.tested)
-    command("init", path, "--model", options.model, "--lora", "--data", folder / "chats.jsonl")
+    command("init", path, "--model", options.model, "--lora", "--data", folder / "chats.jsonl", "--yes")
     if options.outer:
         head, _, rest = path.read_text().partition("[outer]")
         path.write_text(head + "[outer]\neta = {}\nmu = {}\n\n".format(*options.outer) + rest.partition("\n\n")[2])

@@ -52,7 +52,7 @@ def beside_trl(options: argparse.Namespace, folder: Path, seed: int) -> dict[str
     os.environ["XDG_STATE_HOME"] = str(folder / "state")
     data = folder / "chats.jsonl"
     unseen = write_chats(data, options.chats, options.tested, seed)
-    command("init", folder / "run.toml", "--model", options.model, "--lora", "--data", data)
+    command("init", folder / "run.toml", "--model", options.model, "--lora", "--data", data, "--yes")
     job = trl_job(folder / "run.toml")
     is_half = pick_dtype("auto", pick_device("auto")) == torch.bfloat16
     ours = folder / "finetune"

@@ -76,7 +76,7 @@ def found_runs(
 ) -> dict[str, str]:
     """Start a founder from each checkout, and return their invites."""
     programs = {name: [*python(checkout, folder / name), "-m", "geo_diloco"] for name, checkout in checkouts.items()}
-    options = [f"--model={args.model}", "--lora", f"--data={args.data.resolve()}"]
+    options = [f"--model={args.model}", "--lora", f"--data={args.data.resolve()}", "--device=cpu"]
     inits = [
         children.start(f"{name}-init", *program, "init", f"{folder / name}.toml", *options, ends_by_itself=True)
         for name, program in programs.items()

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import json
 import tempfile
+from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import typer
 
@@ -24,6 +25,7 @@ from geo_diloco.system import command_line, quote, rename
 if TYPE_CHECKING:
     from geo_diloco.planning.plan import RunPlan
 
+_Device = Literal["cpu", "cuda"]
 _PUBLIC_TEXT = (
     "this run is public: without an invite, anyone who reaches it can train, and can download the model, a local\n"
     "base model, any served corpus, the status with its held-out rows, and the manifest with its paths"
@@ -49,19 +51,20 @@ def init(
         raise ConfigError("--private and --public contradict each other; give one of them")
     _check_path(path, force=force)
     check_request(asked)
-    request = asked
-    earlier = None
-    if asked.from_run:
-        request, earlier = _next_stage(asked, _folder_of(asked.from_run, asked.snapshot), path)
-    if request.needs_recipe and request.device is None:
-        request = replace(request, device="cuda" if request.gpus or _ask_for_gpus() else "cpu")
 
     def command_of(other: RunRequest) -> str:
         other = replace(other, model=asked.model, from_run=asked.from_run, snapshot=asked.snapshot)
-        other = replace(other, device=asked.device)
         words = flag_words({"force": force or None}) + options.request_words(other)
         return command_line(["geo-diloco", "init", str(path), *words])
 
+    folder = _folder_of(asked.from_run, asked.snapshot) if asked.from_run else None
+    request = asked
+    if asked.needs_recipe and asked.device is None and not asked.gpus:
+        device = _learners_device(lambda each: command_of(replace(asked, device=each)), yes=yes)
+        request = replace(asked, device=device)
+    earlier = None
+    if folder is not None:
+        request, earlier = _next_stage(request, folder, path)
     request, plan = advised(request, command_of, earlier, yes=yes)
     _write_manifest(path, plan.text)
     lines = []
@@ -177,12 +180,18 @@ def _exported_commit(export: Path) -> object:
     return json.loads((export / "geo_diloco.json").read_bytes()).get("commit")
 
 
-def _ask_for_gpus() -> bool:
-    """Ask whether the learners have GPUs. Without a terminal, assume that they are like this machine."""
+def _learners_device(command_for: Callable[[_Device], str], *, yes: bool) -> _Device:
+    """Ask whether the learners have GPUs. Without a terminal, a GPU here shows that they do, but its lack nothing."""
     if has_terminal():
-        return typer.confirm("Will the learners train on GPUs?", default=True, err=True)
+        return "cuda" if typer.confirm("Will the learners train on GPUs?", default=True, err=True) else "cpu"
     from geo_diloco.node.machine.hardware import pick_device
 
-    if not (has_gpu := pick_device("auto").type != "cpu"):
-        say("note: steps are sized for CPUs; if the learners have GPUs, repeat with --force --device cuda", err=True)
-    return has_gpu
+    if pick_device("auto").type != "cpu":
+        return "cuda"
+    if yes:
+        return "cpu"
+    commands = f"\nIf they have GPUs:\n  {printable(command_for('cuda'))}\nIf not:\n  {printable(command_for('cpu'))}"
+    problem = "this machine has no GPU, but the learners may. There is no terminal to ask on, so nothing was done."
+    refusal = ConfigError(problem + commands)
+    refusal.commands = commands
+    raise refusal

@@ -27,7 +27,7 @@ _GO_ON = "go on as it is"
 
 CommandOf = Callable[[RunRequest], str]
 """Writes out the command for a request."""
-Accept = Annotated[bool, typer.Option("--yes", help="Use the data as it is read, even if that looks unintended.")]
+Accept = Annotated[bool, typer.Option("--yes", help="Accept the guesses that would otherwise be asked about.")]
 
 
 class _Offer(NamedTuple):
@@ -159,7 +159,7 @@ def _ask(doubt: Doubt, request: RunRequest, command_of: CommandOf) -> RunRequest
 
 def _distinct(doubts: Iterable[Doubt]) -> list[Doubt]:
     """Return one doubt for each set of remedies, since many files may raise the same."""
-    return list({(repr(each.alternatives), each.needs_answer): each for each in doubts}.values())
+    return list({repr(each.alternatives or each.kind or each.problem): each for each in doubts}.values())
 
 
 def _offers_text(offers: Iterable[_Offer], command_of: CommandOf) -> str:

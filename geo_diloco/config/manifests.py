@@ -120,6 +120,7 @@ _LIMITS: dict[type, dict[str, dict[str, Any]]] = {
     },
     SourceSpec: {**_SOURCE_LIMITS, "weight": {"ge": 0.0, "le": WEIGHT_MAX}},
     DataSpec: {
+        "accept": {"strict": False, "max_length": 16, "description": "a list of the names in docs/guides/data.md"},
         **_SOURCE_LIMITS,
         "bos": {"description": "true or false"},
         "end_token": {"ge": 0, "lt": 1 << 29, "description": "a token id"},

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field
 from typing import Any
@@ -18,7 +18,7 @@ from geo_diloco.data.chunks import record_hash
 from geo_diloco.data.index import FileList
 from geo_diloco.data.order import CorpusOrder
 from geo_diloco.data.sources import Conversation, CorpusRecord, Location, Reader, is_remote
-from geo_diloco.data.sources.advice import Alternative, DataRefusal
+from geo_diloco.data.sources.advice import LEFT_OUT_SHARE_MAX, Alternative, DataRefusal, Doubt
 from geo_diloco.data.tokenizer import Encoder
 from geo_diloco.manifest import DataSpec
 
@@ -123,10 +123,22 @@ class Survey:
             **_TEMPLATE_REMEDIES,
         }.get(code, 'remove those rows, or set data.chat.template to "plain"')
         problem = f"{source}: most conversations can't be trained on: {self._reason(code)}"
+        raise DataRefusal(problem, remedy=remedy, alternatives=self._alternatives(code))
+
+    def skip_doubt(self, source: str, length: int) -> Doubt | None:
+        """Doubt a run that skips many of the conversations that have an answer."""
+        skipped = self._skipped_at(length)
+        del skipped["no_answer"]
+        share = skipped.total() / max(1, len(self.examples) + skipped.total() - skipped["too_long"])
+        if share < LEFT_OUT_SHARE_MAX:
+            return None
+        codes = [code for code, _ in skipped.most_common()]
+        problem = f"{source}: {share:.0%} of the conversations would be skipped: {'; '.join(map(self._reason, codes))}"
+        return Doubt(problem, [each for code in codes for each in self._alternatives(code)])
+
+    def _alternatives(self, code: str) -> Sequence[Alternative]:
         longer = [Alternative("use longer sequences", {"sequence_length": self._longest})]
-        raise DataRefusal(
-            problem, remedy=remedy, alternatives=longer if code == "too_long" else _ALTERNATIVES.get(code, ())
-        )
+        return longer if code == "too_long" else _ALTERNATIVES.get(code, ())
 
     def lost_ends(self, length: int) -> tuple[float, int]:
         """Return the part of the conversations whose last answer would not end, and a length that holds nearly all."""

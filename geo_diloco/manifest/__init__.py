@@ -178,6 +178,7 @@ MessagesForm = Literal[
     "replies", "chatgpt", "chatml", "llama3", "gemma", "zephyr", "llama2", "alpaca", "transcript", "slack", "whatsapp"
 ]
 APP_FORMS = ("slack", "whatsapp")
+DoubtKind = Literal["unread_fields", "chat_as_text", "newest_first", "other_kind", "unknown_tokenizer"]
 """The forms of a chat log that an app has exported."""
 LOG_TEMPLATE = "{text}"
 """The template of a chat log's messages, unless the user gives others."""
@@ -326,6 +327,8 @@ class DataSpec:
     """The id that ends each document, in place of the tokenizer's. `start` writes it for `mask_documents`."""
     special_tokens: bool = field(default=False, metadata=OPTIONAL, repr=False)
     """A special token's spelling in the data, such as `<|endoftext|>`, is that token and not text."""
+    accept: tuple[DoubtKind, ...] = field(default=(), metadata=OPTIONAL, repr=False)
+    """The doubts about the data that the owner has accepted. `start` and `join` refuse the others."""
 
     @property
     def has_masks(self) -> bool:

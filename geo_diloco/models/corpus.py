@@ -74,7 +74,7 @@ def list_files(
             if advice is None:
                 note(problem)
             else:
-                advice.doubts.append(Doubt(problem, [], corpus.train[0].path))
+                advice.doubts.append(Doubt(problem, [], corpus.train[0].path, "unknown_tokenizer"))
     files = FileList.of(corpus)
     if part.test_source is None:
         return files
@@ -84,7 +84,7 @@ def list_files(
             remedy="leave it out, and put it into a source's folder under a name such as validation.jsonl",
         )
     described = replace(part, source=part.test_source, rows=part.rows or files.descriptions())
-    completes_log = advice is not None and any(each.answer_if for each in part.rows)
+    completes_log = advice is not None and advice.is_init and any(each.answer_if for each in part.rows)
     test = find(Location(part.test_source), described, advice=advice if completes_log else None)
     for line in (*test.notes, f"{Path(part.test_source).name}: the held-out loss is measured on these rows"):
         note(line)

@@ -160,7 +160,7 @@ class RunRequest:
             values = {name: None for name in (*ROW_OPTIONS, *COLUMN_OPTIONS) if name != "system" or not is_chat}
         for name, value in changes.items():
             if name == "glob":
-                values["data"] = [_narrowed(each, *value) for each in self.data or ()]
+                values["data"] = [part for each in self.data or () for part in _narrowed(each, *value)]
             elif isinstance(value, list):
                 values[name] = [*(getattr(self, name) or ()), *value]
             elif name in TEMPLATES and value:
@@ -170,9 +170,9 @@ class RunRequest:
         return replace(self, **values)
 
 
-def _narrowed(source: str, folder: str, pattern: str) -> str:
+def _narrowed(source: str, folder: str, *patterns: str) -> list[str]:
     is_meant = folder in (source, os.path.abspath(os.path.expanduser(source)))
-    return f"{escape(source).rstrip('/')}/{pattern}" if is_meant else source
+    return [f"{escape(source).rstrip('/')}/{each}" for each in patterns] if is_meant else [source]
 
 
 def option_flag(name: str) -> str:

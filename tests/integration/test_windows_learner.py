@@ -85,11 +85,10 @@ def run(tmp_path, monkeypatch):
 
 def test_a_windows_learner_trains_through_a_compaction_a_kill_and_a_failover(run):
     quick = load_manifest(run.root / "run.toml")
-    run.command("init", "chat.toml", "--model", "base", "--lora", "--data", "chats.jsonl")
+    task = "--model", "base", "--lora", "--data", "chats.jsonl", "--device", "cpu"
+    run.command("init", "chat.toml", *task)
     assert "<|im_end|>" in run.command("preview", "chat.toml")
-    run.command(
-        "init", "chat.toml", "--force", "--model", "base", "--lora", "--data", "chats.jsonl", python=sys.executable
-    )
+    run.command("init", "chat.toml", "--force", *task, python=sys.executable)
     manifest = replace(
         load_manifest(run.root / "chat.toml"),
         sync=quick.sync,

@@ -7,13 +7,17 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from geo_diloco.errors import DataError
+from geo_diloco.manifest import DoubtKind
+
+LEFT_OUT_SHARE_MAX = 0.05
+"""Leaving out this part of a source is doubted."""
 
 
 class Alternative(NamedTuple):
     purpose: str
     """Completes "To ...", as in "train on the first answer"."""
     options: Mapping[str, Any]
-    """Options of `init`, by their names in Python. `glob` narrows a folder of `--data`."""
+    """Options of `init`, by their names in Python. `glob` narrows a folder of `--data` to one source a pattern."""
 
 
 class Doubt(NamedTuple):
@@ -23,11 +27,10 @@ class Doubt(NamedTuple):
     alternatives: Sequence[Alternative]
     path: str = ""
     """The file of a source that it concerns."""
-
-    @property
-    def needs_answer(self) -> bool:
-        """Whether a file may be misread, or a setting would help. Other doubts only state a limit."""
-        return bool(self.path or self.alternatives)
+    kind: DoubtKind | None = None
+    """Its name in `data.accept`, if `start` and `join` raise it too."""
+    needs_answer: bool = True
+    """False if it only states a limit."""
 
 
 class DataRefusal(DataError):
@@ -48,8 +51,12 @@ class RowSample(NamedTuple):
 
 @dataclass
 class DataAdvice:
-    """Collects what `init` needs to advise its user."""
+    """Collects what `init` needs to advise its user, and what `start` and `join` refuse."""
 
+    is_init: bool = True
+    """`init` also completes the descriptions that it will write down."""
+    allows_chats: bool = False
+    """Outside `init`, whether the source could be chats, and nobody has called it plain text."""
     doubts: list[Doubt] = field(default_factory=list)
     sample: RowSample = field(default_factory=lambda: RowSample([]))
     """From the table that was opened last."""

@@ -48,12 +48,20 @@ class Context:
     notes: Notes
     released: Released | None = None
     advice: DataAdvice | None = None
-    """Given by `init`, which also completes the descriptions that it will write down."""
     revision: int = READING_REVISION
     special_tokens: Callable[[], SpecialTokens] | None = None
     """Called only for tokenised documents, since it may load a tokenizer. Without it, no end token is added."""
     recorded: Mapping[tuple[str, int], DataFile] = field(default_factory=dict)
     """The files that the run has read before, by path and size. They keep their encoding."""
+
+    @property
+    def is_init(self) -> bool:
+        return self.advice is not None and self.advice.is_init
+
+    @property
+    def allows_chats(self) -> bool:
+        """Whether reading a table or a log as plain text may be doubted."""
+        return self.spec.chat is not None if self.is_init else self.advice is not None and self.advice.allows_chats
 
     @property
     def is_strict(self) -> bool:

@@ -11,7 +11,7 @@ from dataclasses import replace
 from itertools import groupby
 
 from geo_diloco.data.sources import workbooks
-from geo_diloco.data.sources.advice import Alternative, DataAdvice, DataRefusal
+from geo_diloco.data.sources.advice import LEFT_OUT_SHARE_MAX, Alternative, DataAdvice, DataRefusal, Doubt
 from geo_diloco.data.sources.context import READING_REVISION, Context, Released, SpecialTokens
 from geo_diloco.data.sources.fields import NoTextError
 from geo_diloco.data.sources.files import Corpus, DataFile, Notes, check_encoding, printable
@@ -70,7 +70,7 @@ def discover(
         except DataRefusal as refusal:
             refusal.alternatives = [*_globs(location, train, pattern), *refusal.alternatives]
             raise
-    train, heldout = _of_one_kind(context, train, heldout)
+    train, heldout = _of_one_kind(context, train, heldout, pattern)
     if not train:
         reasons = "; ".join(notes.lines()) or "no files found"
         raise DataError(
@@ -79,8 +79,8 @@ def discover(
         )
     if spec.rows and not any(each.guessed for each in spec.rows) and not all(file.is_table for file in train):
         notes.add(location.source, "the description of the rows does not apply to files without columns")
-    if spec.keep_rows and not all(file.is_filtered for file in train):
-        notes.add(location.source, "data.keep_rows does not apply to files without columns")
+    if spec.keep_rows and context.is_strict and spec.source != spec.test_source:
+        _check_filtered(location, train, pattern)
     doubt_plain_text(context, train)
     return Corpus(location.root, train, heldout, notes.lines())
 
@@ -126,8 +126,34 @@ def _globs(location: Location, files: list[DataFile], pattern: str) -> list[Alte
     return [Alternative(f"train on the {ending} files alone", {"glob": (location.source, glob)})]
 
 
+def _narrowing(location: Location, files: list[DataFile], pattern: str, purpose: str) -> list[Alternative]:
+    """Offer a folder's files as one source for each of their endings."""
+    if pattern or location.store.single or not files or any(file.member and not is_sheet(file) for file in files):
+        return []
+    depth = "**/" * any("/" in file.name for file in files)
+    globs = sorted({f"{depth}*{commonest_ending([file])[0]}" for file in files})
+    return [Alternative(purpose, {"glob": (location.source, *globs)})]
+
+
+def _check_filtered(location: Location, files: list[DataFile], pattern: str) -> None:
+    """Refuse conditions that some of the files can't be tested with."""
+    others = [file for file in files if not file.is_filtered]
+    if not others:
+        return
+    tables = [file for file in files if file.is_filtered]
+    problem = f"{location.describe(others[0].path)}: has no columns, so data.keep_rows can't filter it"
+    raise DataRefusal(
+        printable(problem),
+        remedy="name only the tables, as with a glob, and give other files as a source without that key",
+        alternatives=[
+            *_narrowing(location, tables, pattern, "train on the tables alone"),
+            Alternative("leave out the conditions", {"keep_rows": None}),
+        ],
+    ) from (None if tables else NoTextError(problem))  # in a mixture, `init` gives such a source no conditions
+
+
 def _of_one_kind(
-    context: Context, train: list[DataFile], heldout: list[DataFile]
+    context: Context, train: list[DataFile], heldout: list[DataFile], pattern: str
 ) -> tuple[list[DataFile], list[DataFile]]:
     """Keep either the conversation files or the text files, whichever are described or make up most."""
     is_chat = 2 * sum(file.weight for file in train if file.is_chat) > sum(file.weight for file in train)
@@ -146,7 +172,21 @@ def _of_one_kind(
         context.notes.add(path, f"left out: {kinds}; to mix them, give each kind as a source of its own")
     if context.advice is not None:
         context.advice.doubts[:] = [each for each in context.advice.doubts if each.path not in others]
+        context.advice.doubts += _kind_doubts(context.opener.location, train, others, pattern, kinds)
     return [each for each in train if each.is_chat == is_chat], [each for each in heldout if each.is_chat == is_chat]
+
+
+def _kind_doubts(location: Location, files: list[DataFile], others: set[str], pattern: str, kinds: str) -> list[Doubt]:
+    lost = [file for file in files if file.path in others]
+    share = sum(file.weight for file in lost) / max(1, sum(file.weight for file in files))
+    if share < LEFT_OUT_SHARE_MAX:
+        return []
+    problem = f"{location.source}: {share:.0%} of the data, such as {lost[0].path}, would be left out as {kinds}"
+    problem += "; to mix them, give each kind as a source of its own"
+    kept_endings = {commonest_ending([file])[0] for file in files if file.path not in others}
+    is_apart = kept_endings.isdisjoint(commonest_ending([file])[0] for file in lost)
+    mixing = _narrowing(location, files, pattern, "train on both kinds") if is_apart else []
+    return [Doubt(problem, mixing, lost[0].path, "other_kind")]
 
 
 def _glob_of(source: str) -> str:
@@ -213,7 +253,7 @@ def _sheets(context: Context, file: DataFile) -> list[DataFile]:
     try:
         names = context.opener.sheet_names(file)
     except workbooks.WorkbookError as error:
-        if context.opener.location.store.single:
+        if context.is_strict or context.opener.location.store.single:
             raise
         context.notes.add(file.name, f"left out: {error}")
         return []

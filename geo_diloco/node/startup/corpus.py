@@ -51,6 +51,7 @@ from geo_diloco.node.folder.corpus_summary import CorpusSummary, has_summary, re
 from geo_diloco.node.folder.prompting import write_prompting
 from geo_diloco.node.folder.row_descriptions import described_source, has_descriptions, store_guesses
 from geo_diloco.node.folder.rundir import RunDir
+from geo_diloco.node.startup.doubts import undoubted_files
 from geo_diloco.node.startup.indexing import SourceIndexer
 from geo_diloco.node.startup.scan_journal import ScanJournal, ScanJournals
 from geo_diloco.node.startup.served_files import ServedFiles
@@ -143,7 +144,7 @@ def prepare_corpus(
         ]
         try:
             pairs = zip(sources, spec.parts(), strict=True)
-            files = [list_files(*each, manifest, note, run=RunReading(store.root)) for each in pairs]
+            files = [undoubted_files(*each, manifest, note, RunReading(store.root), is_founder=True) for each in pairs]
             if spec.chat is None and any(each.is_chat for each in files):
                 manifest = prepare_chat(manifest, store.root, note, model)
                 _check_template_is_trained(manifest, store.root, model)
@@ -341,14 +342,14 @@ def find_files(
         released = _released_rules(manifest)
         return list_files(source, manifest.data.parts()[part], manifest, note, released=released, lent=lent, run=run)
     described = described_source(manifest, folder.assets, part)
-    files = list_files(source, described, manifest, note, lent=lent, run=run)
-    if manifest.data.tokenizer == "bytes" and not files.is_tokenised and _has_token_files(manifest, folder, part):
-        problem = "the run trains on token files and has no tokenizer, so this text is read as bytes"
-        log.note("data", f"{source}: {problem}; give token files like the run's", level="warning")
+    files = undoubted_files(source, described, manifest, note, run, lent=lent, is_founder=False)
     with suppress(OSError, DataError):
         first = FileList.from_bytes(path.read_bytes())
         if first.root == files.root and first.sizes == files.sizes:
             return first
+    if manifest.data.tokenizer == "bytes" and not files.is_tokenised and _has_token_files(manifest, folder, part):
+        problem = f"{source}: holds text, and the run trains on token ids without a tokenizer to make them"
+        raise DataError(problem, remedy="give token files like the run's")
     with suppress(OSError):  # a full disk must not stop the learner
         atomic_write(path, files.to_bytes())
     return files

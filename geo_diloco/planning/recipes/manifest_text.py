@@ -169,7 +169,7 @@ def _data_lines(data: DataSpec, model: str | None) -> list[str]:
         _line("heldout_share", None if data.heldout_share == DataSpec.heldout_share else data.heldout_share),
         _line("tokenizer", None if data.tokenizer == model else data.tokenizer),
         _line("bos", data.bos, "documents and sequences of plain text begin with the tokenizer's BOS token"),
-        *_changed_lines(data, "mask_documents", "end_token", "special_tokens"),
+        *_changed_lines(data, "mask_documents", "end_token", "special_tokens", "accept"),
         _line("sequence_length", data.sequence_length),
         _line(
             "batch_size",

@@ -344,11 +344,13 @@ def _corpus_recipe(
             wishes = replace(wishes, sequence_length=manifest.data.sequence_length // 2)
     if is_scored:
         manifest = with_more_measured(manifest, found, total, on_gpu=on_gpu)
+    length = manifest.data.sequence_length
+    advice.doubts += filter(None, (each.survey.skip_doubt(each.name, length) for each in found.sources))
     advice.doubts += filter(None, (_cut_answers(each, manifest) for each in found.sources))
     advice.doubts += [_spelled_separator(each) for each in found.sources if each.survey.separator]
-    if may_shorten and (length := manifest.data.sequence_length) < USEFUL_LENGTH_MIN:
+    if may_shorten and length < USEFUL_LENGTH_MIN:
         problem = f"{shown.name}: {tokens:,} tokens allow only sequences of {length}, which teach little; add text"
-        advice.doubts.append(Doubt(problem, []))
+        advice.doubts.append(Doubt(problem, [], needs_answer=False))
     return Recipe(
         manifest=manifest,
         parameters=parameters,
@@ -513,7 +515,8 @@ def _list_sources(
             problem = "--chat-template and --train-on need instruction data, and this is text"
             raise DataRefusal(problem, remedy="leave them out", alternatives=[as_text])
         data = replace(data, chat=None)
-    return replace(manifest, data=data), files
+    accepted = tuple(sorted({each.kind for each in advice.doubts if each.kind}))  # or else the plan is not used
+    return replace(manifest, data=replace(data, accept=accepted)), files
 
 
 def _fit_data(

@@ -47,7 +47,8 @@ def test_a_hub_model_trains_on_a_served_corpus_and_its_export_generates_text(tmp
     corpus.mkdir()
     lines = (f"Note {n}: the tide at pier {n % 13} turned {n * 7 % 60} minutes late.\n" for n in range(4000))
     (corpus / "input.txt").write_text("".join(lines))
-    subprocess.run([*CLI, "init", manifest, "--model", MODEL, "--data", corpus], env=ONLINE, check=True)
+    init = ["init", manifest, "--model", MODEL, "--data", corpus, "--device", "cpu"]
+    subprocess.run([*CLI, *init], env=ONLINE, check=True)
     written = geo_diloco.load_manifest(manifest)
     shorter = {
         "data": {"sequence_length": 64, "batch_size": 2},

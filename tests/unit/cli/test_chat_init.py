@@ -28,7 +28,7 @@ def run(*arguments):
 
 
 def init(*arguments):
-    said = run("init", "--force", "--model", "tiny", "--lora", *arguments)
+    said = run("init", "--force", "--model", "tiny", "--lora", "--device", "cpu", *arguments)
     return load_manifest(Path("run.toml")), said
 
 
@@ -109,7 +109,7 @@ def test_the_template_and_the_mask_can_be_chosen():
     with pytest.raises(DataError, match=r'missing\.jinja.*"plain", "chatml"'):
         init("--data", "chats.jsonl", "--chat-template", "missing.jinja")
     with pytest.raises(DataError, match="init --model"):
-        run("init", "--force", "--data", "chats.jsonl")
+        run("init", "--force", "--device", "cpu", "--data", "chats.jsonl")
 
 
 @pytest.mark.parametrize(("answer", "hardware"), [("\n", "GPUs"), ("n\n", "CPUs")])

@@ -31,6 +31,7 @@ CORPUS = 'my "corpus" \U0001f30a.txt'
 @pytest.fixture(autouse=True)
 def _files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("geo_diloco.cli.init._learners_device", lambda *_, yes: "cpu")
     save_folder(Path("tiny"))
     Path(CORPUS).write_text("".join(f"the tide turned {n} minutes late\n" for n in range(3000)))
 
@@ -240,7 +241,7 @@ def test_a_fleet_too_large_for_its_data_is_warned_and_repeats_no_more_of_it() ->
 
 def test_an_ambiguous_column_names_the_flag_that_settles_it() -> None:
     Path("rows.jsonl").write_text('{"left": "the tide turned late", "right": "the tide turned early"}\n' * 100)
-    with pytest.raises(UserError, match=r"--data rows\.jsonl --text '{right}'"):
+    with pytest.raises(UserError, match=r"--data rows\.jsonl --device cpu --text '{right}'"):
         init("--data", "rows.jsonl")
     assert init("--data", "rows.jsonl", "--text", "{right}")[0].data.rows[0].text == "{right}"
     assert init("--data", "rows.jsonl", "--text-field", "left")[0].data.text_field == "left"

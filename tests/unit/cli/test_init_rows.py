@@ -6,6 +6,7 @@ import shlex
 import tomllib
 from itertools import groupby, pairwise
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from transformers import AutoTokenizer
@@ -16,11 +17,12 @@ from geo_diloco.config import load_manifest
 from geo_diloco.errors import ConfigError, DataError
 from geo_diloco.models.corpus import list_files
 from tests.support.chats import save_chat_model
-from tests.support.corpora import jsonl, table
+from tests.support.corpora import jsonl, table, write
 from tests.support.row_shapes import COUNT, SHAPES, WRONG, asked, passage, told
 from tests.support.rows import conversations_of
 
 PAIRS = [{"question": asked(n), "answer": told(n)} for n in range(COUNT)]
+SHORT = ("--sequence-length", "96")
 CHATML = (
     "{% for m in messages %}<|im_start|>{{ m.role }}\n{{ m.content }}<|im_end|>\n{% endfor %}"
     "{% if add_generation_prompt %}<|im_start|>assistant\n{% endif %}"
@@ -183,6 +185,7 @@ def test_a_mistyped_field_is_refused_with_the_file_s_own_and_hostile_names_stay_
     name = "it's  $(my) `answer`"
     Path("my rows.csv").write_bytes(table([{"question": asked(n), name: told(n)} for n in range(COUNT)]))
     words = ["init", "--model", "tiny", "--data", "my rows.csv", "--prompt", "{question}", "--answer", "{answr}"]
+    words += ["--device", "cpu"]
     monkeypatch.setattr("sys.argv", ["geo-diloco", *words])
     with pytest.raises(SystemExit):
         main()
@@ -229,6 +232,56 @@ def test_answers_that_lose_their_end_get_a_length_that_holds_them():
     said = init("rows.jsonl", "--sequence-length", "64")
     assert "100% of the conversations lose the end of their answer" in said
     assert "no row is cut or skipped" in retry(said)
+
+
+def test_answers_that_pass_the_model_s_context_need_an_answer(monkeypatch):
+    monkeypatch.setattr("geo_diloco.planning.recipes.recipe.context_length", lambda model: 64)
+    Path("rows.jsonl").write_bytes(jsonl([row | {"answer": row["answer"] * 4} for row in PAIRS]))
+    said = init("rows.jsonl")
+    assert "this model takes 64" in said and not Path("run.toml").exists()
+    assert "wrote run.toml" in run(*commands(said)[-1])
+
+
+@pytest.mark.parametrize(
+    ("change", "flags", "remedy"),
+    [({"tools": [{"name": "weigh"}]}, (), "--chat-template"), ({"question": "Why? " * 40}, SHORT, "--sequence-length")],
+)
+def test_skipping_a_part_of_the_chats_needs_an_answer(change, flags, remedy):
+    Path("rows.jsonl").write_bytes(jsonl([row | change for row in PAIRS[:3]] + PAIRS[3:]))
+    said = init("rows.jsonl", *flags)
+    assert "of the conversations would be skipped" in said and not Path("run.toml").exists()
+    assert remedy in commands(said)[0] and "no row is cut or skipped" in retry(said)
+
+
+def test_conditions_are_refused_for_files_without_columns():
+    rows = [{"text": passage(n), "open": n % 2} for n in range(4 * COUNT)]
+    write(Path("mixed"), {"rows.jsonl": jsonl(rows), "notes.txt": passage(0).encode() * 40})
+    said = init("mixed", "--keep-rows", "open=1")
+    assert "notes.txt: has no columns" in said and "mixed/*.jsonl" in commands(said)[0]
+    retry(said)
+    init("mixed/rows.jsonl", "--data", "mixed/notes.txt", "--keep-rows", "open=1", "--force")
+    assert [each.keep_rows for each in load_manifest(Path("run.toml")).data.mix] == [("open=1",), None]
+
+
+def test_both_kinds_of_a_folder_are_offered_as_sources():
+    write(Path("mixed"), {"rows.jsonl": jsonl(PAIRS * 9), "notes.txt": passage(0).encode() * 20})
+    said = init("mixed")
+    assert "would be left out as text beside conversations" in said and not Path("run.toml").exists()
+    retry(said)
+    assert [Path(each.source).name for each in load_manifest(Path("run.toml")).data.mix] == ["*.jsonl", "*.txt"]
+
+
+def test_a_machine_without_a_gpu_or_a_terminal_does_not_guess_the_learners_device(monkeypatch):
+    monkeypatch.setattr("geo_diloco.node.machine.hardware.pick_device", lambda name: SimpleNamespace(type="cpu"))
+    with pytest.raises(ConfigError, match="no terminal") as refusal:
+        run("init", "--force", "--epochs", "1")
+    assert not Path("run.toml").exists()
+    for_gpus, for_cpus = commands(str(refusal.value))
+    assert "for learners on GPUs" in run(*for_gpus) and "for learners on CPUs" in run(*for_cpus)
+    assert "for learners on CPUs" in run("init", "--force", "--epochs", "1", "--yes")
+    Path("rows.jsonl").write_bytes(jsonl(PAIRS))
+    said = run("init", "--force", "--yes", "--model", "tiny", "--data", "rows.jsonl", "--text", "{answr}")
+    assert "wrote run.toml" in run(*commands(said)[0])
 
 
 def test_a_small_text_gets_fewer_steps_and_init_shows_one_of_its_sequences():

@@ -10,7 +10,7 @@ from unittest.mock import MagicMock, Mock
 import pytest
 import torch
 
-from geo_diloco.cli.init import _ask_for_gpus
+from geo_diloco.cli.init import _learners_device
 from geo_diloco.config import PeerConfig
 from geo_diloco.groups.site import GpuLearners
 from geo_diloco.node.processes import process
@@ -157,7 +157,7 @@ def test_a_member_offers_any_makers_gpu_and_prefers_a_card(kind):
 
 def test_init_plans_for_any_makers_gpu(kind, monkeypatch):
     monkeypatch.setattr("geo_diloco.cli.init.has_terminal", lambda: False)
-    assert _ask_for_gpus()
+    assert _learners_device(str, yes=False) == "cuda"
 
 
 @pytest.mark.parametrize("device", ["auto", "cpu"])

@@ -65,9 +65,10 @@ _NOTICE = re.compile(
 
 
 def is_wanted(context: Context, file: DataFile, head: bytes) -> bool:
-    """Return whether a text file is an export that is to be read as a chat. `init` is told of any other export."""
+    """Return whether a text file is an export that is to be read as a chat. Any other export is noted for a doubt."""
     described = [each for each in context.spec.own_rows if each.answer_if and each.each == ALL_VALUES]
-    if context.advice is None and not any(each.messages_form == "whatsapp" for each in described):
+    is_described = any(context.is_init or each.messages_form == "whatsapp" for each in described)
+    if context.advice is None and not is_described:
         return False
     lines = head.decode(file.encoding, "ignore").lstrip().splitlines()
     if not any(map(_stamp_of, lines[: _TITLE_LINES_MAX + 1])):
@@ -75,7 +76,7 @@ def is_wanted(context: Context, file: DataFile, head: bytes) -> bool:
     rows = [row for _, row in _messages(enumerate(lines))]
     if not described and not any(_LOG_LEVEL.search(row["sender"]) for row in rows):
         logs.collect(context, file, rows)
-    return bool(described)
+    return is_described
 
 
 def probe(context: Context, file: DataFile) -> DataFile:

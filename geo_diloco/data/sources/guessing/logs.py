@@ -60,7 +60,7 @@ def fitted(described: RowSpec, context: Context, file: DataFile, rows: list[Any]
     """Return the description for this file. Only `init` adds to it, because it writes the result down."""
     messages = messages_of(rows)
     app = _app_of(file, messages)
-    if context.advice is None:
+    if not context.is_init:
         return described if described.messages_form == app else replace(described, messages_form=None)
     if described.each == ALL_VALUES:
         described = replace(described, each=suggestions.conversation_column(messages) or ALL_VALUES)
@@ -132,7 +132,7 @@ def order_doubts(described: RowSpec, context: Context, file: DataFile, rows: lis
         f"{context.opener.location.describe(file.path)}: by {fields_among(_names(messages)).times[0]!r}, the newest "
         "message is first, so each answer would follow the wrong question; sort the rows from old to new"
     )
-    return [Doubt(problem, [], file.path)]
+    return [Doubt(problem, [], file.path, "newest_first")]
 
 
 def collect_members(context: Context, files: list[DataFile]) -> None:
@@ -172,7 +172,7 @@ def collect(context: Context, file: DataFile, rows: list[Any]) -> None:
 def doubt_plain_text(context: Context, files: list[DataFile]) -> None:
     """Raise one doubt for all files of a source, if their messages would be read as documents."""
     spec = context.spec
-    is_chosen = spec.chat is None or spec.own_rows or spec.text_field != DataSpec.text_field
+    is_chosen = not context.allows_chats or spec.own_rows or spec.text_field != DataSpec.text_field
     if (advice := context.advice) is None or is_chosen or any(each.is_chat for each in files):
         return
     if not (chats := suggestions.message_rows(advice.messages, advice.names)):
@@ -183,4 +183,5 @@ def doubt_plain_text(context: Context, files: list[DataFile]) -> None:
     names_conversations = "each" in chats[0].options
     problem = f"{context.opener.location.source}: this looks like the messages of a chat, but would be plain text"
     advice.doubts[:] = [each for each in advice.doubts if each.path not in paths]
-    advice.doubts.append(Doubt(problem, [*chats, *labelled] if names_conversations else [*labelled, *chats]))
+    alternatives = [*chats, *labelled] if names_conversations else [*labelled, *chats]
+    advice.doubts.append(Doubt(problem, alternatives, files[0].path, "chat_as_text"))

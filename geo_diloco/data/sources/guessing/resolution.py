@@ -41,9 +41,8 @@ def resolve(context: Context, file: DataFile, kinds: Mapping[str, fields.Kind], 
     def rows() -> list[Any]:
         return [filters.without_paths(row, ignored) for row in sample()]
 
-    if context.advice is not None:
-        context.advice.sample = RowSample(rows(), None if spec.own_rows else file.under)
-        logs.collect(context, file, rows())
+    if context.is_init:
+        _keep_sample(context, file, rows())
     if any(each.answer_if for each in spec.own_rows) and rows() in ([], [[]]):
         return file.replace(extent=0)
     if (stated := _stated(context, file, kinds, rows)) is not None:
@@ -56,7 +55,15 @@ def resolve(context: Context, file: DataFile, kinds: Mapping[str, fields.Kind], 
         except FormatError:
             if not stated.guessed:  # a guess for another file may leave out a decisive field of this one
                 raise
+    if context.allows_chats and not context.is_init:
+        _keep_sample(context, file, rows())
     return _read_as(_guessed(context, file, kinds, rows), context, file, kinds, rows, is_new=True)
+
+
+def _keep_sample(context: Context, file: DataFile, rows: list[Any]) -> None:
+    assert context.advice is not None
+    context.advice.sample = RowSample(rows, None if context.spec.own_rows else file.under)
+    logs.collect(context, file, rows)
 
 
 def _removed_fields(spec: DataSpec) -> tuple[str, ...]:
@@ -69,7 +76,7 @@ def _read_as(
     described: RowSpec, context: Context, file: DataFile, kinds: Mapping[str, fields.Kind], rows: Rows, *, is_new: bool
 ) -> DataFile:
     spec = context.spec
-    is_init = context.advice is not None
+    is_init = context.is_init
     has_optional_keys = file.format in ("json", "jsonl")
     if is_init and not described.guessed and described.messages_field is not None:
         described = guess.with_chat_defaults(described, rows())
@@ -93,7 +100,7 @@ def _read_as(
     is_plain = described == RowSpec(text_field=described.text_field, guessed=True) and not reading.keep
     is_one_column = is_plain and kinds.get(described.text_field or "") in ("text", "tokens", "null")
     has_others = any(name != described.text_field and not is_harmless_name(name) for name in kinds)
-    if is_init or has_others or not is_one_column:
+    if is_init or has_others or not is_one_column or (is_new and context.allows_chats):
         reading = review(context, file, reading, rows(), is_new=is_new)
     if is_one_column:
         return file.replace(field=described.text_field)
@@ -108,7 +115,7 @@ def _read_as_log(described: RowSpec, context: Context, file: DataFile, rows: lis
     listed = [logs.messages_of(rows)]
     if described.messages_form != "slack":
         _check_conditions(as_list, reading.keep, listed.copy)
-    if context.advice is not None and described.messages_form is None:
+    if context.is_init and described.messages_form is None:
         check_media(reading.model_copy(update={"rows": as_list}), listed)
     context.notes.add(file.path, f"reading {logs.reading_text(described)}")
     return file.replace(reading=_with_cuts(reading, context, file, listed[0], has_threads=False))

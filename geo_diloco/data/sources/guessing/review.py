@@ -59,12 +59,12 @@ def review(context: Context, file: DataFile, reading: RowReading, rows: list[Any
     text = f"reading {_reading_text(described, rows)}"
     if named or described.is_chat:
         remark = f"{text}; not read: {checks.shares_text(named)}" if named else text
-        if named and described.text_field is not None and context.advice is None:  # `init` gives commands
+        if named and described.text_field is not None and not context.is_init:  # `init` gives commands
             answer = checks.likely_answer(named)
             remark += f"; to train on {answer!r} as the answer, set data.prompt_field = {described.text_field!r} and "
             remark += f"data.answer_field = {answer!r}"
         context.notes.add(file.path, remark, kind=f"{text} {sorted(each.path for each in named)}")
-    if is_new and context.advice is not None and context.spec.chat is not None:
+    if is_new and context.advice is not None and context.allows_chats:
         context.advice.doubts += _doubts(context, file, described, named, "\n".join(map(texts.of, rows)))
     return reading
 
@@ -155,7 +155,7 @@ def _doubts(context: Context, file: DataFile, described: RowSpec, unread: list[U
     where = context.opener.location.describe(file.path)
     if not described.is_chat and (logs := chat_logs(sample)):
         problem = f"{where}: the rows look like the messages of a chat, but each would be a text by itself"
-        return [Doubt(problem, logs, file.path)]
+        return [Doubt(problem, logs, file.path, "chat_as_text")]
     lost = [each for each in unread if not _OTHER_ANSWER.search(key_of(each.path)) and not _is_copy(each, read)]
     is_labelled = not described.is_chat and described.text_field is not None
     answers = [each for each in lost if each.holds_answers or (is_labelled and is_answer_name(each.path))]
@@ -167,7 +167,7 @@ def _doubts(context: Context, file: DataFile, described: RowSpec, unread: list[U
     if not alternatives:
         return []
     shares = checks.shares_text(list({each.path: each for each in left_out}.values()))
-    return [Doubt(f"{where}: the model would not see {shares}", alternatives, file.path)]
+    return [Doubt(f"{where}: the model would not see {shares}", alternatives, file.path, "unread_fields")]
 
 
 def _is_copy(field: Unread, read: str) -> bool:

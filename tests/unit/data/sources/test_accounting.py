@@ -280,7 +280,7 @@ def init(tmp_path, monkeypatch):
 
     def run(flags=""):
         words = ["init", "--force", "--model", "tiny", "--lora", "--data", "rows.jsonl", *shlex.split(flags)]
-        CliRunner().invoke(app, words, catch_exceptions=False)
+        CliRunner().invoke(app, [*words, "--device", "cpu"], catch_exceptions=False)
         return CliRunner().invoke(app, ["preview", "run.toml"], catch_exceptions=False).stdout
 
     return run

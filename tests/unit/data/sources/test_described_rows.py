@@ -209,6 +209,11 @@ def test_a_damaged_or_oversized_workbook_is_refused(tmp_path, monkeypatch):
         archive.writestr("x.xml", "<")
     with pytest.raises(DataError, match="not a readable workbook"):
         find(tmp_path / "b.xlsx")
+    write(tmp_path, {"a.xlsx": workbook([{"text": "Some words."}]), "~$a.xlsx": b"the lock of Office"})
+    with pytest.raises(DataError, match=r"b\.xlsx: not a readable workbook"):
+        find(tmp_path)
+    (tmp_path / "b.xlsx").unlink()
+    assert [each.name for each in find(tmp_path).train] == ["a.xlsx"]
     monkeypatch.setattr(workbooks, "UNPACKED_BYTES_MAX", 1000)
     with pytest.raises(DataError, match="save its sheet as CSV"):
         described(tmp_path, workbook([{"q": "x", "a": "y"}]), PAIR, "a.xlsx")

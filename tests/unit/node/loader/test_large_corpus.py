@@ -123,10 +123,12 @@ def test_the_scan_of_shards_finds_repeats_and_one_bad_id(tmp_path):
         Run(tmp_path / "bad", corpus)
 
 
-def test_text_in_a_run_on_token_files_without_a_tokenizer_gets_a_warning(tmp_path):
+def test_text_in_a_run_on_token_files_without_a_tokenizer_is_refused(tmp_path):
     run = Run(tmp_path, shards(tmp_path / "corpus"))
-    run.data(data_dir=write(tmp_path / "own/a.txt").parent).open().close()
-    assert "this text is read as bytes" in run.output.getvalue()
+    own = write(tmp_path / "own/a.txt").parent
+    for _ in range(2):
+        with pytest.raises(DataError, match="give token files like the run's"):
+            run.data(data_dir=own).open()
 
 
 def test_a_source_past_the_limit_of_the_index_is_refused_before_the_scan(tmp_path, monkeypatch):
