@@ -135,7 +135,7 @@ def remove(
     group, use `group remove`.
     """
     from geo_diloco.common.observability import printable, size_text
-    from geo_diloco.groups.folder import held_runs
+    from geo_diloco.groups.folder import held_runs, release_run
     from geo_diloco.node.folder.rundir import RunDir, read_manifest
     from geo_diloco.node.processes.login import LoginEntry
     from geo_diloco.tools.admin.runs import check_stopped, find_run, local_runs, remove_run
@@ -147,6 +147,7 @@ def remove(
         found = find_run(run, prefer_running=False)
     check_stopped(found)
     what = f"run {found.run[:8]} ({printable(found.name)}, {size_text(found.summary()['bytes'])})"
+    has_key = any(each.role == "founder" for each in found.folders)
     losses = found.losses()
     if found.run in held_runs():
         losses.append("the only way to collect the model or the work that a member of its group holds")
@@ -159,4 +160,6 @@ def remove(
             return
     LoginEntry.of_run(found.run).remove()
     kept = [f"{path} stays, because it holds other files" for path in remove_run(found)]
+    if has_key:  # without it, nothing can be collected
+        release_run(found.run)
     answer("\n".join([f"removed {what}", *kept]))

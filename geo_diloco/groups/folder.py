@@ -373,23 +373,31 @@ class GroupFolder:
 
 def ongoing_runs() -> set[str]:
     """Return the runs that the members of this machine's groups go on with while their owner is away."""
-    return {record.ongoing for record in _records()} - {""}
+    return {record.ongoing for record in _records().values()} - {""}
 
 
 def held_runs() -> set[str]:
     """Return the runs of which members of this machine's groups may hold work that it has not collected."""
     runs = set()
-    for record in _records():
+    for record in _records().values():
         for member in (each for each in record.members.values() if each.is_trusted):
             runs |= {run for run, copy in member.copies.items() if copy.is_finished or copy.may_be_ahead}
     return runs
 
 
-def _records() -> list[GroupRecord]:
-    records = []
+def release_run(run: str) -> None:
+    """Stop awaiting a run. Members delete their copies once they hear of that. Raises RunDirError."""
+    for name, record in _records().items():
+        if run in (record.ongoing, *record.awaited):
+            with GroupFolder(name).editing() as edited:
+                edited.settle(run, has_everything=True)
+
+
+def _records() -> dict[str, GroupRecord]:
+    records = {}
     for path in state_root().glob("groups/*/group.json"):
         with suppress(ConfigError, RunDirError):
-            records.append(GroupFolder(path.parent.name).read())
+            records[path.parent.name] = GroupFolder(path.parent.name).read()
     return records
 
 

@@ -280,6 +280,17 @@ def test_removing_the_owners_folder_names_the_waiting_model(lab, founder):
         command("remove", founder)
 
 
+def test_removing_the_owners_folder_lets_the_members_delete_that_run(lab, founder):
+    """An awaited copy never expires, and would take a member's disk for good."""
+    run = run_of(founder)
+    lab.share(RUN, ada=True)
+    lab.share(run, bob=False)
+    assert lab.check_in(BOB, "bob", run=run, kept={run: False}).awaited == [RUN, run]
+    command("remove", founder, "--yes")
+    assert lab.check_in(BOB, "bob", run=run, kept={run: False}).awaited == [RUN]
+    assert not lab.folder.read().ongoing
+
+
 def test_a_member_is_asked_before_it_leaves_with_a_model(lab):
     membership = MemberFolder(lab.folder.invite())
     membership.root.mkdir(parents=True)
