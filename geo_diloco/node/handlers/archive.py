@@ -50,16 +50,21 @@ def kept_bytes_max(space: int, size: int) -> int:
     return max(0, min((space - RESERVE_COPIES * size) // 2, KEPT_MAX * size))
 
 
+def kept_count_max(manifest: RunManifest, layout: Layout, config: PeerConfig, folder: Path) -> int:
+    """Return how many snapshots a founder can keep in all, without starting it."""
+    size = 4 * sum(layout.num_elements)
+    space = min(disk_space(folder), config.max_disk or math.inf)
+    space -= estimate(manifest, layout, "syncer", config).disk_bytes
+    return kept_bytes_max(int(space), size) // size
+
+
 def check_kept_room(manifest: RunManifest, layout: Layout, config: PeerConfig, folder: Path) -> None:
     """Raise DiskShortageError if the founder of a new run can't keep the snapshots that its manifest asks for."""
     spec = manifest.evaluation
     wanted = marks_ahead(0, manifest.stop.tokens, spec.keep_every, spec.keep_at)
     if not (wanted and config.resource_check):
         return
-    size = 4 * sum(layout.num_elements)
-    space = min(disk_space(folder), config.max_disk or math.inf)
-    space -= estimate(manifest, layout, "syncer", config).disk_bytes
-    room = kept_bytes_max(int(space), size) // size
+    room = kept_count_max(manifest, layout, config, folder)
     if room < wanted:
         raise DiskShortageError(
             f"the manifest asks to keep {wanted:,} snapshots, and this machine has room for {room:,}",

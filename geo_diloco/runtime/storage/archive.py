@@ -19,7 +19,7 @@ from pydantic import TypeAdapter
 
 from geo_diloco import system
 from geo_diloco.errors import ConfigError, RemoteProtocolError, RunDirError
-from geo_diloco.manifest import Digest
+from geo_diloco.manifest import Digest, RunRules
 from geo_diloco.protocol.messages import BlobRef, Entry
 from geo_diloco.runtime.storage.disk import atomic_write
 from geo_diloco.runtime.storage.pieces import blob_ref
@@ -105,6 +105,12 @@ def marks_ahead(tokens: int, end: int, keep_every: int, keep_at: int) -> int:
     multiples = max(0, end // keep_every - tokens // keep_every) if end else 1
     is_a_multiple = keep_at > tokens and keep_at % keep_every == 0 and keep_at <= end
     return multiples + int(keep_at > 0 and not is_a_multiple)
+
+
+def marks_to_come(rules: RunRules, tokens: int) -> int:
+    """Count the snapshots that these rules still ask for, in a run at `tokens`."""
+    spec = rules.evaluation
+    return marks_ahead(tokens, rules.stop.tokens, spec.keep_every, spec.keep_at if spec.keep_at > tokens else 0)
 
 
 def room_remedy(*, deleting_helps: bool) -> str:

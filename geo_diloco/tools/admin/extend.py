@@ -42,7 +42,7 @@ LEAVE_S = 600.0
 
 class _Plan(NamedTuple):
     extension: Extension
-    stop: StopSpec
+    rules: RunRules
     warnings: Sequence[str]
     ledger: Ledger
 
@@ -77,10 +77,11 @@ def extend(
     Raises:
         ConfigError: The run is not finished, a setting can't be amended, no limit is raised, or `confirm` declined.
         ManifestError: A value is not allowed for this run.
-        ResourceError: There is no room to keep the finished model, and it has not been exported on this machine.
+        ResourceError: There is no room for the requested snapshots, or for a finished model that has not been
+            exported on this machine.
         RunDirError: The folder is not the founder's, is damaged, or is still in use.
     """
-    from geo_diloco.tools.admin.final_model import secure_final_model
+    from geo_diloco.tools.admin.final_model import check_room_ahead, secure_final_model
 
     folder = RunDir(Path(run_dir))
     manifest, quoted = read_manifest(folder), system.quote(str(folder.root))
@@ -90,6 +91,7 @@ def extend(
             f"model: geo-diloco init --from {quoted} --data FILE"
         )
     plan = _plan(folder, manifest, settings)  # validate before stopping the founder
+    check_room_ahead(folder, plan.ledger, plan.rules)
     if not all(map(confirm, plan.warnings)):
         raise ConfigError("nothing was changed")
     if is_held(folder.root):
@@ -104,7 +106,7 @@ def extend(
             write_extension(folder, plan.extension)
     finally:
         held.release()
-    return plan.stop
+    return plan.rules.stop
 
 
 def _plan(folder: RunDir, manifest: RunManifest, settings: Sequence[str]) -> _Plan:
@@ -147,11 +149,12 @@ def _plan(folder: RunDir, manifest: RunManifest, settings: Sequence[str]) -> _Pl
         reopening = _before_cooldown(changes, folder, rules, ledger)
         changes = reopening.changes
         warnings += reopening.warnings
-    stop = rules_after(rules, changes).stop
+    extended = rules_after(rules, changes)
+    stop = extended.stop
     share = max((used[name] / limit for name in used if (limit := getattr(stop, name))), default=0.0)
     first_share = ledger.leases.frontier if changes.weights else 0
     extension = Extension(newest_number(ledger.amended) + 1, changes, Stretch(progress=share, share=share), first_share)
-    return _Plan(extension, stop, warnings, ledger)
+    return _Plan(extension, extended, warnings, ledger)
 
 
 def _before_cooldown(changes: Changes, folder: RunDir, rules: RunRules, ledger: Ledger) -> Proposal:

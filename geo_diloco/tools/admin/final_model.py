@@ -6,14 +6,24 @@ import time
 
 from geo_diloco import system
 from geo_diloco.common.observability import size_text
+from geo_diloco.config import PeerConfig
 from geo_diloco.errors import DiskShortageError, RunDirError
+from geo_diloco.manifest import RunRules
+from geo_diloco.models.builder import run_layout
 from geo_diloco.node.addresses.settings import stored_max_disk
 from geo_diloco.node.folder.registry import exported_commit
 from geo_diloco.node.folder.rundir import RunDir, export_command, read_manifest
-from geo_diloco.node.handlers.archive import RESERVE_COPIES
+from geo_diloco.node.handlers.archive import RESERVE_COPIES, kept_count_max
 from geo_diloco.numerics.fragments import gather, layout_for_run
 from geo_diloco.protocol.chain.ledger import Ledger
-from geo_diloco.runtime.storage.archive import ArchivedSnapshot, SnapshotArchive, new_mark
+from geo_diloco.runtime.storage.archive import (
+    KEPT_MAX,
+    ArchivedSnapshot,
+    SnapshotArchive,
+    marks_to_come,
+    new_mark,
+    room_remedy,
+)
 from geo_diloco.runtime.storage.disk import free_bytes
 from geo_diloco.runtime.storage.store import DISK_RESERVE_BYTES
 from geo_diloco.tools.admin.export import final_model
@@ -35,6 +45,24 @@ def secure_final_model(folder: RunDir, ledger: Ledger) -> None:
         is_exported = exported_commit(read_manifest(folder).run_id()) >= ledger.num_commits
         if not is_exported:
             raise
+
+
+def check_room_ahead(folder: RunDir, ledger: Ledger, rules: RunRules) -> None:
+    """Raise DiskShortageError if the founder can't keep the snapshots that the extended run's rules ask for."""
+    wanted = marks_to_come(rules, ledger.tokens_total())
+    if not wanted:
+        return
+    manifest = read_manifest(folder)
+    config = PeerConfig(max_disk=stored_max_disk(folder))
+    count_max = kept_count_max(manifest, run_layout(manifest, folder.assets), config, folder.root)
+    earlier = [each for each in SnapshotArchive(folder.snapshots).records() if each.commit != ledger.num_commits]
+    room = max(0, count_max - sum(bool(each.marks) for each in earlier) - 1)  # one is the finished model
+    if room < wanted:
+        remedy = "ask for fewer with --set keep_every=N or --set keep_at=N, where 0 asks for none"
+        raise DiskShortageError(
+            f"nothing was changed: this machine has room for {room:,} more kept snapshots, and needs {wanted:,}",
+            remedy=remedy + f", or {room_remedy(deleting_helps=wanted < count_max)}" * (wanted < KEPT_MAX),
+        )
 
 
 def _keep(folder: RunDir, archive: SnapshotArchive, ledger: Ledger) -> None:

@@ -67,10 +67,19 @@ def test_extend_keeps_the_finished_model_although_kept_snapshots_are_at_their_li
     number = len(commits_of(cooled))
     if not has_snapshot:
         shutil.rmtree(cooled / "snapshots" / str(number))
-    extend(cooled, ["keep_at=1B"])
+    with pytest.raises(ResourceError, match="room for 0 more kept snapshots, and needs 2"):
+        extend(cooled, ["keep_at=1B"])
+    extend(cooled, ["keep_every=0"])
     SnapshotArchive(cooled / "snapshots").prune(0)
     saved = load_file(export(cooled, tmp_path / "model", snapshot=number) / "model.safetensors")
     torch.testing.assert_close(saved, load_file(cooled.parent / "expected.safetensors"), rtol=0, atol=0)
+
+
+def test_extend_refuses_more_snapshots_than_the_founder_can_keep(cooled):
+    with pytest.raises(ResourceError, match=r"nothing was changed: .* room for .* --set keep_every=N"):
+        extend(cooled, ["tokens=1B", "keep_every=1000"])
+    assert not (cooled / EXTENSION_FILE).exists()
+    assert extend(cooled, ["tokens=1B", "keep_every=500M"]).tokens == 10**9
 
 
 @pytest.mark.parametrize("obstruct", [fill_disk, limit_disk, fail_writes])
