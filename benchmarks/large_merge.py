@@ -4,7 +4,7 @@
 
 A real founder starts with `--max-memory`. Once it serves, RLIMIT_DATA enforces that limit on its private memory, and
 its scratch files are dropped from the page cache every second, so that it reads them from the disk as it would on a
-small machine. Learners without models, as in `geo-diloco bench syncer`, upload frames that were encoded in advance and
+small machine. Learners without models, as in `benchmarks.parts syncer`, upload frames that were encoded in advance and
 download every update. They share the machine's cores, but do not sync their downloads to its disk. Every round waits
 for all of them. Defences are off, because the deltas are noise.
 
@@ -32,8 +32,8 @@ from typing import NamedTuple
 import psutil
 import torch
 
+from benchmarks.parts import crowd_learners
 from benchmarks.support.replaying import Frames, ReplayingLearner, encode_frames, use_checkout
-from geo_diloco.bench.cases import crowd_learners
 from geo_diloco.bench.harness.runs import long_demo, start_founder
 from geo_diloco.bench.harness.usage import cpu_s, machine_busy_s
 from geo_diloco.config.quantities import num_bytes

@@ -29,9 +29,9 @@ from pathlib import Path
 from statistics import median_high
 from typing import Any
 
+from benchmarks.parts.transfer import BlobPeer, quantile
 from benchmarks.support.namespace_links import device_bytes
 from benchmarks.support.namespaces import Namespaces, why_no_namespaces
-from geo_diloco.bench.cases.transfer import BlobPeer, quantile
 from geo_diloco.common.relay_address import RelayAddress
 from geo_diloco.manifest import Digest
 from geo_diloco.protocol.messages import BlobRef

@@ -24,8 +24,8 @@ from typing import Any
 
 import psutil
 
+from benchmarks.parts.failover import LEARNERS, REACHABLE
 from benchmarks.soak import GROWTH_MAX, START_LIMIT_S, SoakRig, sample
-from geo_diloco.bench.cases.failover import LEARNERS, REACHABLE
 from geo_diloco.bench.harness.folder import kept_folder
 from geo_diloco.bench.harness.runs import long_demo
 from geo_diloco.demo.processes import Children

@@ -27,8 +27,8 @@ from typing import NamedTuple
 import psutil
 import torch
 
+from benchmarks.parts import crowd_learners
 from benchmarks.support.replaying import Frames, ReplayingLearner, encode_frames, use_checkout
-from geo_diloco.bench.cases import crowd_learners
 from geo_diloco.bench.harness.folder import kept_folder
 from geo_diloco.bench.harness.runs import long_demo
 from geo_diloco.demo.files import toml_from_manifest

@@ -19,9 +19,9 @@ from contextlib import ExitStack
 from pathlib import Path
 from statistics import median
 
+from benchmarks.parts.transfer import BlobPeer
 from benchmarks.relay import first_line, process_of, relay_process
 from benchmarks.support.internet import DATA_CENTRE, Internet, Site, why_no_internet
-from geo_diloco.bench.cases.transfer import BlobPeer
 from geo_diloco.common.relay_address import RelayAddress
 from geo_diloco.protocol.messages import BlobRef
 from geo_diloco.runtime.server.app import HttpServer

@@ -25,7 +25,7 @@ from typing import Any, NamedTuple
 
 import psutil
 
-from geo_diloco.bench.cases.failover import LEARNERS, REACHABLE, WAIT_LIMIT_S, FailoverRig
+from benchmarks.parts.failover import LEARNERS, REACHABLE, WAIT_LIMIT_S, FailoverRig
 from geo_diloco.bench.harness.folder import kept_folder
 from geo_diloco.bench.harness.runs import long_demo
 from geo_diloco.demo.processes import Children, LoggedFailure

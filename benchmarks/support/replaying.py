@@ -14,7 +14,7 @@ from pathlib import Path
 import torch
 
 import geo_diloco
-from geo_diloco.bench.cases import crowd_learners
+from benchmarks.parts import crowd_learners
 from geo_diloco.manifest import RunManifest
 from geo_diloco.numerics.codecs.fragment import encode_fragment
 from geo_diloco.numerics.codecs.frame import inspect

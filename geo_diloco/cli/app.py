@@ -149,7 +149,7 @@ def path_errors() -> Iterator[None]:
         raise UserError(f"{shown}: {reason}; give a path that you can use") from exc
 
 
-def main() -> None:
+def main(program: typer.Typer = app, name: str = "geo-diloco") -> None:
     """Run the command line. An expected error prints one line on stderr; any other error shows a traceback."""
     system.use_utf8_output()
     for stream in (sys.stdout, sys.stderr):
@@ -157,7 +157,7 @@ def main() -> None:
             stream.reconfigure(errors="backslashreplace")
     try:
         with path_errors():
-            status = app(system.command_arguments(), prog_name="geo-diloco", standalone_mode=False)
+            status = program(system.command_arguments(), prog_name=name, standalone_mode=False)
     except _UsageError as exc:
         if not exc.format_message().startswith("Usage:"):
             _exit_with(UserError(_usage_message(exc)))

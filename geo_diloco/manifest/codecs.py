@@ -23,7 +23,7 @@ DENSITY_MAX: Final = 1 / 2
 
 @dataclass(frozen=True, kw_only=True)
 class Codec:
-    """A codec's frame format and sizes. The typical sizes were measured by `bench codec`."""
+    """A codec's frame format and sizes. The typical sizes were measured by `benchmarks.parts codec`."""
 
     frame_id: int
     """The codec's number in frame headers. Never reuse one."""

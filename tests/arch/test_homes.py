@@ -22,7 +22,7 @@ HOMES: dict[str, tuple[str, ...]] = {
     "cryptography": ("runtime/wire/cache.py", "runtime/wire/credentials.py", "runtime/wire/identity.py"),
     "datasets": ("data/",),
     "fsspec": ("node/backup/location.py", "data/"),
-    "hivemind": ("runtime/bootstrap/overlay.py", "runtime/discovery/dht.py", "bench/cases/hivemind_codecs.py"),
+    "hivemind": ("runtime/bootstrap/overlay.py", "runtime/discovery/dht.py"),
     "huggingface_hub": (
         "data/",
         "models/",

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 import geo_diloco
-from geo_diloco.bench.memory.run import MemoryPlan
+from benchmarks.parts.memory import MemoryPlan
 from geo_diloco.errors import SlowError
 from geo_diloco.learner.evaluation.heldout import Evaluator
 from geo_diloco.learner.loop.builtin import train

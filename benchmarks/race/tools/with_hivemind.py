@@ -16,9 +16,9 @@ torch.jit.script = lambda function: function
 import hivemind
 from hivemind.compression import Float16Compression, NoCompression, RoleAdaptiveCompression, SizeAdaptiveCompression
 
+from benchmarks.parts.hivemind_codecs import UNIFORM_8BIT, averager_codec
 from benchmarks.race.task import LEARNERS, flatten, load_weights
 from benchmarks.race.worker import PORT, Job, PacedSteps, publish
-from geo_diloco.bench.cases.hivemind_codecs import UNIFORM_8BIT, averager_codec
 
 REPORT_S = 2.0
 TIMEOUT_S = 15.0

@@ -26,7 +26,7 @@ from geo_diloco.bench.cases import device_paths as paths
 from geo_diloco.bench.cases.device_paths import device_time
 from geo_diloco.bench.cases.device_streaming import check_streaming
 from geo_diloco.bench.harness.runs import start_founder
-from geo_diloco.bench.memory.run import llama_config
+from geo_diloco.bench.harness.sizes import llama_config
 from geo_diloco.config import PeerConfig, load_peer_config
 from geo_diloco.demo.processes import Children
 from geo_diloco.devices.accelerators import device_module, free_memory

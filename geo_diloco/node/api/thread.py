@@ -21,7 +21,7 @@ from geo_diloco.system.network import new_event_loop
 POLL_S = 0.1
 
 SWITCH_S = 0.0005
-"""The GIL switch interval while a node thread runs. `geo-diloco bench overhead` measures its effect."""
+"""The GIL switch interval while a node thread runs. `python -m benchmarks.parts overhead` measures its effect."""
 
 
 class NodeThread:

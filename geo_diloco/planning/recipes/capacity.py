@@ -37,7 +37,7 @@ THIN_COST = 1.3 * USUAL_SPARSE_COSTS.both
 THIN_COST_FROM_SCRATCH = 5.2
 """A manifest's sparse codecs send less than a plan's, and cost as much as an interval that is this much longer."""
 MEASURED_LEARNERS_MAX = 1000
-"""The largest fleet that `bench syncer` has measured."""
+"""The largest fleet that `benchmarks.parts syncer` has measured."""
 
 ALONE_SECONDS_MAX = 120
 """A run that ends within this time gains nothing from more machines, since they take about as long to join."""

@@ -1,4 +1,4 @@
-"""The memory limits, measured by `bench memory`."""
+"""The memory limits, measured by `benchmarks.parts memory`."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.benchmark, pytest.mark.timeou
 
 
 def bench(options: str) -> Any:
-    command = [sys.executable, "-m", "geo_diloco", "bench", "memory", "--json", *options.split()]
+    command = [sys.executable, "-m", "benchmarks.parts", "memory", "--json", *options.split()]
     return json.loads(subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout.splitlines()[-1])
 
 

@@ -1,4 +1,4 @@
-"""`bench syncer` reports plausible figures for a real syncer and learners with their own connections."""
+"""`benchmarks.parts syncer` reports plausible figures for a real syncer and learners with their own connections."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ LEARNERS = 12
 
 @pytest.mark.alone
 def test_every_learner_of_the_benchmark_takes_part_in_every_round() -> None:
-    command = [sys.executable, "-m", "geo_diloco", "bench", "syncer", "--learners", str(LEARNERS), "--json"]
+    command = [sys.executable, "-m", "benchmarks.parts", "syncer", "--learners", str(LEARNERS), "--json"]
     done = subprocess.run(
         [*command, "--seconds", "12", "--step-s", "0.3"], capture_output=True, timeout=600, check=False
     )
@@ -32,7 +32,7 @@ def test_every_learner_of_the_benchmark_takes_part_in_every_round() -> None:
 
 
 def test_too_many_learners_for_the_open_files_are_refused_in_one_line() -> None:
-    command = f"ulimit -n 1024; ulimit -Hn 1024; exec {sys.executable} -m geo_diloco bench syncer --learners 1000"
+    command = f"ulimit -n 1024; ulimit -Hn 1024; exec {sys.executable} -m benchmarks.parts syncer --learners 1000"
     done = subprocess.run(["bash", "-c", command], capture_output=True, text=True, timeout=300, check=False)
     assert done.returncode == 2 and not done.stdout
     (line,) = done.stderr.splitlines()
@@ -40,7 +40,7 @@ def test_too_many_learners_for_the_open_files_are_refused_in_one_line() -> None:
 
 
 def test_more_learners_than_a_syncer_accepts_are_refused_in_one_line() -> None:
-    command = [sys.executable, "-m", "geo_diloco", "bench", "syncer", "--learners", "5000"]
+    command = [sys.executable, "-m", "benchmarks.parts", "syncer", "--learners", "5000"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=300, check=False)
     assert done.returncode == 2 and not done.stdout
     (line,) = done.stderr.splitlines()

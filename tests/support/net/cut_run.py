@@ -12,8 +12,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from geo_diloco.bench.cases.gaps import commit_key, digests_equal, is_one_chain, read_observations, read_summary
-from geo_diloco.bench.cases.quality import steps_of
+from benchmarks.parts.gaps import commit_key, digests_equal, is_one_chain, read_observations, read_summary
+from benchmarks.parts.quality import steps_of
 from geo_diloco.config import load_manifest
 from geo_diloco.demo.files import toml_from_manifest
 from geo_diloco.manifest import ElectionSpec, StopSpec

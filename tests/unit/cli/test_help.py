@@ -17,16 +17,11 @@ from geo_diloco.cli import app as cli
 from geo_diloco.cli.help import EXAMPLES, SECTIONS, SHORT
 from geo_diloco.common.machine_settings import SETTINGS, flag_of
 
-HIDDEN_BENCHMARKS = "codec donor failover kill memory merge overhead quality syncer transfer"
 FOR_MAINTAINERS = [
-    *(f"bench {name}" for name in HIDDEN_BENCHMARKS.split()),
     "join --pace",
     *(f"simulate goodput {flag}" for flag in ("--calibrate", "--paper", "--scavenge")),
 ]
-CHILD_PROCESSES = [
-    f"bench {name}"
-    for name in ("crowd-learners", "donor-joiner", "failover-learner", "overhead-window", "star-learner")
-]
+CHILD_PROCESSES = ["bench star-learner"]
 
 
 def help_of(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, *arguments: str) -> str:
@@ -92,7 +87,7 @@ def test_no_guide_depends_on_a_hidden_tool(repository: Path) -> None:
     pages = [repository / "README.md", *repository.glob("docs/*.md"), *repository.glob("docs/guides/*.md")]
     text = "".join(page.read_text("utf-8") for page in pages)
     text = re.sub(r"bench star .*", "", text)  # it has a --pace of its own
-    names = [each if each.startswith("bench") else each.split()[-1] for each in FOR_MAINTAINERS]
+    names = [each.split()[-1] for each in FOR_MAINTAINERS]
     assert not [name for name in names if name in text]
 
 

@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
-from geo_diloco.bench.cases.kill import commit_times_ms
-from geo_diloco.bench.cases.quality import steps_of
-from geo_diloco.bench.cases.syncer import measure_syncer, size_of
-from geo_diloco.cli.bench import app
+from benchmarks.parts.commands import app
+from benchmarks.parts.kill import commit_times_ms
+from benchmarks.parts.quality import steps_of
+from benchmarks.parts.syncer import measure_syncer, size_of
 from geo_diloco.errors import ConfigError
 from geo_diloco.manifest import BootId, Digest, FragmentId, MonoMs, PeerId, RunId, RunRules, Seq, Term
 from geo_diloco.protocol.events import Merged, Sealed, StepDone

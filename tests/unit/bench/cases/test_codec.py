@@ -1,4 +1,4 @@
-"""`bench codec`: the emulated link, the results, and the wrappers of hivemind's codecs."""
+"""`benchmarks.parts codec`: the emulated link, the results, and the wrappers of hivemind's codecs."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ import torch
 from torch import nn
 from typer.testing import CliRunner
 
-from geo_diloco.bench.cases import codec as bench_codec
-from geo_diloco.bench.cases.codec import HIVEMIND_CODECS, CodecMeasurement, with_shares
-from geo_diloco.bench.cases.deltas import TrainedDeltas
-from geo_diloco.bench.cases.hivemind_codecs import FLOAT16, QUANTILE_8BIT, UNIFORM_8BIT, HivemindCodec
-from geo_diloco.bench.harness.connection import wire
-from geo_diloco.cli.bench import app
+from benchmarks.parts import codec as bench_codec
+from benchmarks.parts.codec import HIVEMIND_CODECS, CodecMeasurement, with_shares
+from benchmarks.parts.commands import app
+from benchmarks.parts.connection import wire
+from benchmarks.parts.deltas import TrainedDeltas
+from benchmarks.parts.hivemind_codecs import FLOAT16, QUANTILE_8BIT, UNIFORM_8BIT, HivemindCodec
 from geo_diloco.errors import ConfigError
 from geo_diloco.numerics.fragments import layout_from_module
 

@@ -1,4 +1,4 @@
-"""Results that `bench failover` computes from chains, tapes and step records."""
+"""Results that `benchmarks.parts failover` computes from chains, tapes and step records."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from geo_diloco.bench.cases.failover import measure_failover
-from geo_diloco.bench.cases.gaps import (
+from benchmarks.parts.failover import measure_failover
+from benchmarks.parts.gaps import (
     Change,
     CommitTimes,
     commit_times,
@@ -22,7 +22,7 @@ from geo_diloco.bench.cases.gaps import (
     percentile,
     step_figures,
 )
-from geo_diloco.bench.cases.steps import BlockingCallRecorder, StepCall, read_steps
+from benchmarks.parts.steps import BlockingCallRecorder, StepCall, read_steps
 from geo_diloco.errors import ConfigError, GeoDilocoError
 from geo_diloco.protocol.messages import Commit, Found
 from tests.support.protocol.chains import FOUNDER_SEAT, ChainBuilder

@@ -1,4 +1,4 @@
-"""`bench overhead`: what its figures count, and a short real measurement."""
+"""`benchmarks.parts overhead`: what its figures count, and a short real measurement."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ from dataclasses import replace
 
 import pytest
 
-from geo_diloco.bench.cases import overhead
-from geo_diloco.bench.cases.overhead import TurnUsage, compare, measure_overhead, window_alone
+from benchmarks.parts import overhead
+from benchmarks.parts.overhead import TurnUsage, compare, measure_overhead, window_alone
 from geo_diloco.errors import GeoDilocoError
 from tests.support.commands import CLI
 
@@ -54,7 +54,6 @@ def test_a_failed_process_is_reported_with_its_output(monkeypatch):
 
 @pytest.mark.slow
 def test_a_learner_is_measured_while_it_takes_part_in_a_run(monkeypatch):
-    monkeypatch.setattr(overhead, "PROGRAM", CLI)
     monkeypatch.setattr("geo_diloco.demo.processes.PROGRAM", CLI)
     said = []
     result = measure_overhead(num_pairs=2, seconds=3.0, say=said.append)

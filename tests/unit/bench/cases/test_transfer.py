@@ -1,4 +1,4 @@
-"""`bench transfer` reports what it moved over the relay."""
+"""`benchmarks.parts transfer` reports what it moved over the relay."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
-from geo_diloco.bench.cases.transfer import TransferCase, measure_peer, measure_relayed
+from benchmarks.parts.commands import app
+from benchmarks.parts.transfer import TransferCase, measure_peer, measure_relayed
 from geo_diloco.cli import bench
-from geo_diloco.cli.app import app
 from geo_diloco.errors import ConfigError
 from geo_diloco.runtime.storage.store import BlobStore
 from geo_diloco.runtime.wire.identity import Identity
@@ -97,4 +97,4 @@ def test_a_bad_option_is_reported_in_one_line(closed_port: int) -> None:
     closed = f"127.0.0.1:{closed_port}"
     for flag, value in (("--relay", "10"), ("--congestion", "vegas"), ("--to", "nowhere"), ("--to", closed)):
         with pytest.raises(ConfigError, match=flag):
-            CliRunner().invoke(app, ["bench", "transfer", flag, value], catch_exceptions=False)
+            CliRunner().invoke(app, ["transfer", flag, value], catch_exceptions=False)

@@ -12,9 +12,10 @@ import psutil
 import pytest
 from typer.testing import CliRunner
 
+from benchmarks.parts import commands
 from geo_diloco.bench.harness import usage
 from geo_diloco.bench.harness.usage import cpu_s, dialer_of, machine_busy_s, resident_bytes
-from geo_diloco.cli import app as cli
+from geo_diloco.cli import bench
 from geo_diloco.errors import ConfigError
 
 Times = namedtuple("Times", "user nice system idle iowait irq softirq steal guest guest_nice")
@@ -60,4 +61,5 @@ def test_a_benchmark_that_exceeds_free_memory_is_refused(
 ) -> None:
     monkeypatch.setattr(psutil, "virtual_memory", lambda: SimpleNamespace(available=10**9))
     with pytest.raises(ConfigError, match=f"{given} of memory, and 1.0 GB are free; reduce it"):
-        CliRunner().invoke(cli.app, ["bench", *command.split()], catch_exceptions=False)
+        app = bench.app if command.startswith("star") else commands.app
+        CliRunner().invoke(app, command.split(), catch_exceptions=False)

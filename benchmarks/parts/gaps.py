@@ -1,4 +1,4 @@
-"""Compute the results of `bench failover` from its chains, tapes, summaries and step records.
+"""Compute the results of `benchmarks.parts failover` from its chains, tapes, summaries and step records.
 
 All processes ran on one machine, so they share a clock. A commit counts from when a learner is told that it is durable,
 because before that it can be lost and nobody adopts it. Sealing times are reported as well.
@@ -15,7 +15,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-from geo_diloco.bench.cases.steps import StepCall, read_steps
+from benchmarks.parts.steps import StepCall, read_steps
 from geo_diloco.errors import GeoDilocoError
 from geo_diloco.protocol.events import Applied, Received, Sealed
 from geo_diloco.protocol.messages import Commit, Durable, Entry, Found
@@ -62,7 +62,7 @@ def failover_figures(
     kills: Sequence[Change],
     handovers: Sequence[Change],
 ) -> dict[str, Any]:
-    """Compute the results of `bench failover --json`. Raise RunDirError or TapeError for an unreadable file."""
+    """Compute the results of `failover --json`. Raise RunDirError or TapeError for an unreadable file."""
 
     chains = [read_entries(folder / name / "chain.jsonl") for name in reachable]
     entries = max(chains, key=len)

@@ -1,4 +1,4 @@
-"""`bench syncer --core-only`: measure the syncer's state machine as the number of learners grows.
+"""`benchmarks.parts syncer --core-only`: measure the syncer's state machine as the number of learners grows.
 
 The run is simulated in this process, and only time inside the syncer's `PeerMachine.handle` counts. Traffic is the
 signed and packed size of its messages. Deltas, updates and the time for signing, sockets and merging are left to

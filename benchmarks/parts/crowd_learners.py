@@ -1,4 +1,4 @@
-"""Run many lightweight learners in one process, for `bench syncer`.
+"""Run many lightweight learners in one process, for `benchmarks.parts syncer`.
 
 Each has its own key, and uses the production state machine, control connection and transfers. None has a model, a
 training thread or a chain on disk: a step is a sleep, a delta is noise in a real frame, and new versions are not

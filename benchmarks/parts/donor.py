@@ -1,4 +1,4 @@
-"""`bench donor`: measure how much serving snapshots slows training on the same machine.
+"""`benchmarks.parts donor`: measure how much serving snapshots slows training on the same machine.
 
 A reachable learner serves snapshots from a separate standby process. Here a founder plays that part, and a joiner
 downloads its snapshot repeatedly at `--rate`. The joiner runs on the same machine, so its CPU use makes the measured
@@ -19,11 +19,12 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from geo_diloco.bench.cases.overhead import window_alone
+from benchmarks.parts.launch import PROGRAM
+from benchmarks.parts.overhead import window_alone
 from geo_diloco.bench.harness.runs import long_demo, start_founder
 from geo_diloco.common.observability import EventLog
 from geo_diloco.config.quantities import bytes_per_s, parse_flag
-from geo_diloco.demo.processes import PROGRAM, Children, child_environment
+from geo_diloco.demo.processes import Children, child_environment
 from geo_diloco.errors import TransferError
 from geo_diloco.runtime.net.client import fetch_snapshot, poll_status
 from geo_diloco.runtime.storage.store import BlobStore
@@ -83,7 +84,7 @@ def _pair(url: str, rate: str, seconds: float, *, joiner_first: bool) -> dict[st
 
 @contextlib.contextmanager
 def _joiner(url: str, rate: str) -> Iterator[None]:
-    command = [*PROGRAM, "bench", "donor-joiner", url, "--rate", rate]
+    command = [*PROGRAM, "donor-joiner", url, "--rate", rate]
     process = subprocess.Popen(command, env=child_environment(os.environ), start_new_session=True)
     try:
         yield

@@ -1,4 +1,4 @@
-"""`bench overhead`: measure what being in a run costs a training loop.
+"""`benchmarks.parts overhead`: measure what being in a run costs a training loop.
 
 Two processes run the same loop, one alone and one as a learner. They take turns of half a second on one core, because
 a machine's speed drifts, and the founder runs on the other cores. Between its turns the learner reports steps without
@@ -29,9 +29,10 @@ from typing import Any
 
 import psutil
 
+from benchmarks.parts.launch import PROGRAM
 from geo_diloco.bench.harness.runs import long_demo, start_founder
 from geo_diloco.bench.harness.usage import cpu_s
-from geo_diloco.demo.processes import PROGRAM, READY_S, Children, child_environment
+from geo_diloco.demo.processes import READY_S, Children, child_environment
 from geo_diloco.errors import GeoDilocoError
 
 WARM_UP_STEPS = 30
@@ -241,7 +242,7 @@ class _TrainerProcess:
 
 @contextmanager
 def _trainer(seconds: float, *flags: str) -> Iterator[_TrainerProcess]:
-    command, pipe = [*PROGRAM, "bench", "overhead-window", str(seconds), *flags], subprocess.PIPE
+    command, pipe = [*PROGRAM, "overhead-window", str(seconds), *flags], subprocess.PIPE
     with (
         tempfile.TemporaryFile() as log,
         subprocess.Popen(command, 0, stdin=pipe, stdout=pipe, stderr=log, env=child_environment(os.environ)) as process,

@@ -1,4 +1,4 @@
-"""The training processes of `bench memory`, which run the same loop alone or as a learner.
+"""The training processes of `benchmarks.parts memory`, which run the same loop alone or as a learner.
 
 Each process prints its measurements as one line of JSON.
 """

@@ -1,4 +1,4 @@
-"""`bench failover`: kill, freeze or hand over the syncer repeatedly, and measure the gaps in commits.
+"""`benchmarks.parts failover`: kill, freeze or hand over the syncer repeatedly, and measure the gaps in commits.
 
 A founder, two standbys and two learners run with the default lease. The syncer is killed with SIGKILL, and restarted
 from its folder once a successor has committed. The next kill waits until it has caught up and rejoined the roster. A
@@ -16,7 +16,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from geo_diloco.bench.cases.gaps import Change, failover_figures
+from benchmarks.parts.gaps import Change, failover_figures
+from benchmarks.parts.launch import PROGRAM
 from geo_diloco.bench.harness.folder import kept_folder
 from geo_diloco.bench.harness.runs import long_demo, start_founder
 from geo_diloco.demo.processes import Child, ChildFailed, Children
@@ -103,12 +104,12 @@ class FailoverRig:
         listen_flags = ("--host", "127.0.0.1", "--port", "0", "--run-dir", run_dir)
         if name in LEARNERS:
             record = str(self._folder / f"{name}.steps")
-            command = ["bench", "failover-learner", self._invite, "--run-dir", run_dir, "--record", record]
+            command = ["failover-learner", self._invite, "--run-dir", run_dir, "--record", record]
         elif name == "founder":
             command = ["start", run_dir]
         else:
             command = ["join", self._invite, "--no-train", "--announce", "127.0.0.1", *listen_flags]
-        self._running[name] = self._children.start(name, *command)
+        self._running[name] = self._children.start(name, *command, program=PROGRAM if name in LEARNERS else None)
 
     def settle(self, number: int) -> None:
         """Wait until the run is healthy, and then for one of the `SETTLE_S` delays."""

@@ -1,20 +1,21 @@
-"""`geo-diloco bench memory`: resident memory of every role in a real run on this machine."""
+"""`python -m benchmarks.parts memory`: resident memory of every role in a real run on this machine."""
 
 from __future__ import annotations
 
 import json
 import statistics
-import sys
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from benchmarks.parts.launch import PYTHON_MODULE
 from geo_diloco.bench.harness.folder import kept_folder
+from geo_diloco.bench.harness.sizes import llama_config
 from geo_diloco.demo.files import toml_from_manifest
 from geo_diloco.demo.processes import Child, Children, LoggedFailure
-from geo_diloco.errors import ConfigError, ResourceError
+from geo_diloco.errors import ResourceError
 from geo_diloco.manifest import DataSpec, ElectionSpec, EvalSpec, InnerSpec, ModelSpec, RunManifest, StopSpec, SyncSpec
 from geo_diloco.models.builder import run_layout
 from geo_diloco.node.folder.rundir import RunDir
@@ -23,39 +24,15 @@ from geo_diloco.node.resources.estimates import Role, estimate
 from geo_diloco.protocol.messages import Commit
 from geo_diloco.runtime.wire.signed import Signed, open_entry
 
-_PYTHON = (sys.executable, "-P", "-m")
-SIZES = {
-    "1M": (256, 128, 512, 4, 4, 4),
-    "10M": (2048, 256, 1024, 9, 4, 4),
-    "135M": (49152, 576, 1536, 30, 9, 3),
-    "500M": (49152, 1280, 3456, 25, 20, 5),
-}
-"""Llama dimensions by model size, each listed in the order of the keys in `_SHAPE`. `135M` matches SmolLM2-135M."""
-_SHAPE = (
-    "vocab_size",
-    "hidden_size",
-    "intermediate_size",
-    "num_hidden_layers",
-    "num_attention_heads",
-    "num_key_value_heads",
-)
-_PROBE = "geo_diloco.bench.memory.learner"
+_PROBE = "benchmarks.parts.memory_learner"
 _BARE_STEPS = 10
 _POLL_S = 0.1
 _STALL_S = 1800.0
 
 
-def llama_config(size: str) -> dict[str, Any]:
-    """Return the Llama configuration of a named size. Raise ConfigError for an unknown size."""
-    shape = SIZES.get(size.upper())
-    if shape is None:
-        raise ConfigError(f"--size {size}: allowed are {', '.join(SIZES)}")
-    return {"model_type": "llama", "tie_word_embeddings": True, **dict(zip(_SHAPE, shape, strict=True))}
-
-
 @dataclass(frozen=True, kw_only=True)
 class MemoryPlan:
-    """The options of `bench memory`."""
+    """The options of `benchmarks.parts memory`."""
 
     size: str
     commits: int
@@ -162,7 +139,7 @@ class _Monitor:
 def measure_memory(plan: MemoryPlan, *, keep: Path | None, say: Callable[[str], None]) -> dict[str, Any]:
     """Start, join, train and export a run, then run the same training loop without a peer."""
     plan.check_fits()
-    with kept_folder(keep, prefix="geo-diloco-memory-") as folder, Children(folder, program=_PYTHON) as children:
+    with kept_folder(keep, prefix="geo-diloco-memory-") as folder, Children(folder, program=PYTHON_MODULE) as children:
         return _measure(plan, folder, children, say)
 
 

@@ -1,4 +1,4 @@
-"""`bench kill`: compare the gaps between commits before and after a learner is killed.
+"""`benchmarks.parts kill`: compare the gaps between commits before and after a learner is killed.
 
 Commit times come from the founder's tape, which uses the same monotonic clock as this process. The killed learner is
 restarted from its folder, so the result includes its return.

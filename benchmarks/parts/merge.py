@@ -1,4 +1,4 @@
-"""`bench merge`: compare the time and memory of a merge and outer step with a plain sum.
+"""`benchmarks.parts merge`: compare the time and memory of a merge and outer step with a plain sum.
 
 The timed work is radial-directional averaging of M decoded deltas, plus the outer step. Its lower bound is M in-place
 additions (axpy) of the same vectors, timed in alternation with it. Memory is the process's peak growth while it
@@ -107,7 +107,7 @@ def _plain_sum(inputs: list[Tensor]) -> None:
 
 
 def _merge(layout: Layout, inputs: list[Tensor], theta_N: Tensor, momentum_N: Tensor, residual_N: Tensor) -> None:
-    """Merge and take an outer step, reusing buffers as a syncer does. Codecs are left to `bench codec`."""
+    """Merge and take an outer step, reusing buffers as a syncer does. Codecs are left to `benchmarks.parts codec`."""
     merge = StreamingMerge(layout, 0, "rda")
     for delta_N in inputs:
         merge.add_delta(delta_N, WEIGHT)

@@ -1,4 +1,4 @@
-"""`bench quality`: compare a demo's loss with synchronous DiLoCo and with lone learners, at equal tokens.
+"""`benchmarks.parts quality`: compare a demo's loss with synchronous DiLoCo and with lone learners, at equal tokens.
 
 The demo runs first, in real processes. The baselines (`sim/train/baselines.py`) then take as many inner
 steps as each learner's tape shows. All use the same held-out sequences.

@@ -1,4 +1,4 @@
-"""Wrap hivemind's codecs for comparison in `bench codec`.
+"""Wrap hivemind's codecs for comparison in `benchmarks.parts codec`.
 
 They are called as its averager calls them: from a tensor to a protobuf message to bytes, and back. Its 8-bit codecs
 fail to decode with numpy 2.4 and newer, which no longer converts a one-element array to a scalar. `_extract` does the

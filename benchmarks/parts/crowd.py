@@ -1,4 +1,4 @@
-"""`bench syncer`: load a real syncer process with many learners, each on its own connections.
+"""`benchmarks.parts syncer`: load a real syncer process with many learners, each on its own connections.
 
 The founder runs in one process, and the learners share a few others (`crowd_learners.py`) on the same machine. They
 compete with the founder for CPU time, so their share is reported too. Learners dial from several loopback addresses,
@@ -19,6 +19,7 @@ from typing import Any
 
 import psutil
 
+from benchmarks.parts.launch import PROGRAM
 from geo_diloco.bench.harness.runs import long_demo, start_founder
 from geo_diloco.bench.harness.usage import cpu_s, resident_bytes
 from geo_diloco.demo.processes import Child, Children
@@ -45,7 +46,7 @@ SETTLE_ROUNDS = 2
 
 
 def measure_crowd(*, num_learners: int, seconds: float, step_s: float, say: Callable[[str], None]) -> dict[str, Any]:
-    """Measure one row of `bench syncer`. Raise `ConfigError` if this many learners exceed a limit."""
+    """Measure one row of `benchmarks.parts syncer`. Raise `ConfigError` if this many learners exceed a limit."""
     _check_limits(num_learners)
     with (
         tempfile.TemporaryDirectory(prefix="geo-diloco-bench-") as folder,
@@ -122,7 +123,8 @@ class _Crowd:
             location = ("--from", f"127.0.0.{2 + number}", "--folder", str(self._learners / str(number)))
             workload = ("--learners", str(count), "--step-s", str(self._step_s))
             name = f"learners-{number}"
-            child = self._children.start(name, "bench", "crowd-learners", self.url, self._run, *location, *workload)
+            words = ("crowd-learners", self.url, self._run, *location, *workload)
+            child = self._children.start(name, *words, program=PROGRAM)
             self._drivers.append(child)
         deadline = time.monotonic() + JOIN_S
         while (welcome := int(sum(each["welcome"] for each in self._states()))) < self._num_learners:

@@ -1,4 +1,4 @@
-"""`bench transfer`: measure link utilisation, the cost of TLS and of disconnects, and control latency.
+"""`benchmarks.parts transfer`: measure link utilisation, the cost of TLS and of disconnects, and control latency.
 
 It either moves a blob both ways through a relay of known rate, under several congestion controls, or downloads and
 discards another peer's newest snapshot. Meanwhile it times small requests on a separate connection, which show how long

@@ -1,4 +1,4 @@
-"""`bench codec`: measure each codec's size, speed and end-to-end time to deliver a delta.
+"""`benchmarks.parts codec`: measure each codec's size, speed and end-to-end time to deliver a delta.
 
 A machine's speed drifts, so speeds are relative to a large memcpy in the same run. Each is the median of several rounds
 in which the codecs and the copy take turns. The delivery time (`to_peer`) is the sum of encoding, sending through a
@@ -18,9 +18,9 @@ from typing import Any, Protocol
 import torch
 from torch import Tensor
 
-from geo_diloco.bench.cases.deltas import TRAINING_BYTES, TrainedDeltas, pretrained_deltas, trained_deltas
-from geo_diloco.bench.cases.hivemind_codecs import FLOAT16, QUANTILE_8BIT, UNIFORM_8BIT, HivemindCodec
-from geo_diloco.bench.harness.connection import Wire, wire
+from benchmarks.parts.connection import Wire, wire
+from benchmarks.parts.deltas import TRAINING_BYTES, TrainedDeltas, pretrained_deltas, trained_deltas
+from benchmarks.parts.hivemind_codecs import FLOAT16, QUANTILE_8BIT, UNIFORM_8BIT, HivemindCodec
 from geo_diloco.bench.harness.usage import check_memory, timed
 from geo_diloco.manifest import CodecSpec
 from geo_diloco.manifest.codec_defaults import SPARSE_DOWN, SPARSE_UP
