@@ -13,7 +13,7 @@ from geo_diloco.node import amend, list_snapshots, replay, rollback
 from geo_diloco.runtime.storage.archive import SnapshotArchive
 from geo_diloco.runtime.storage.chain import read_entries
 from geo_diloco.tools.admin.finish import finish
-from tests.support.peers import Peers
+from tests.support.peers import Peers, signal_group
 from tests.support.torchrun import Torchrun
 from tests.support.waiting import LEASE_S, LIMIT_S
 
@@ -108,6 +108,22 @@ def test_the_sources_follow_amended_weights_through_a_failover_and_nothing_repea
 
 
 @pytest.mark.paced
+def test_a_cooldown_reaches_zero_through_an_outage(tmp_path):
+    (tmp_path / "run.toml").write_text(MANIFEST + "[stop]\ncommits = 100000\n")  # its corpus needs no server
+    with Peers(tmp_path) as peers:
+        peers.start("learner", peers.found(), tmp_path / "learner", module=LEARNER)
+        peers.wait_commits(4)
+        peers.run("finish", "finish", tmp_path / "founder", "--cooldown", "16k")
+        peers.wait(lambda: peers.printed("learner")["rate"] < 0.95 * RATE, "the cooldown")
+        signal_group(peers.processes["founder"], signal.SIGSTOP)
+        peers.wait(lambda: peers.printed("learner")["rate"] < 0.05 * RATE, "the final rate")
+        signal_group(peers.processes["founder"], signal.SIGCONT)
+        assert peers.ended("learner") == 0
+    rates = [step["rate"] for step in steps_in(peers.log("learner"))]
+    assert all(later <= earlier for earlier, later in pairwise(rates))
+    assert sum(0.25 * RATE < each < 0.75 * RATE for each in rates) > 50  # of about 125
+
+
 def test_a_cooldown_survives_a_failover_and_an_extension_goes_on_from_before_it(tmp_path):
     write_run(tmp_path, 1, 1)
     founder = tmp_path / "founder"
@@ -121,7 +137,7 @@ def test_a_cooldown_survives_a_failover_and_an_extension_goes_on_from_before_it(
         cooling = peers.status("founder")
         mark = cooling["rules"]["cooldown_from"]["value"]
         budget = cooling["rules"]["tokens"]["value"]
-        assert mark <= budget - 32_000 <= cooling["tokens_total"]  # it begins once the snapshot is kept
+        assert mark <= budget - 32_000 <= cooling["learners"][0]["tokens"]  # it begins once the snapshot is kept
         kept = peers.wait(lambda: SnapshotArchive(founder / "snapshots").kept_for(mark), "the kept snapshot")
         peers.wait(lambda: peers.printed("learner")["rate"] < 0.9 * RATE, "a lower rate")
         peers.stop("founder", signal.SIGKILL)

@@ -18,7 +18,7 @@ def main(invite: str, run_dir: str) -> None:
             (loss * peer.loss_scale).backward()
             optimizer.step()
             optimizer.zero_grad()
-            rows = [bytes(row).decode() for row in batch.tolist()]
+            rows = [bytes(row).decode("latin-1") for row in batch.tolist()]
             step = {"rank": peer.rank, "rate": optimizer.param_groups[0]["lr"], "scale": peer.loss_scale, "rows": rows}
             sys.stdout.write(json.dumps(step) + "\n")
             sys.stdout.flush()

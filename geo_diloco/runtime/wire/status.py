@@ -145,6 +145,7 @@ class LearnerInfo(_StatusModel):
     lag: str = ""  # why it misses merges, if it is behind or too far away
     lag_code: str = ""
     upload_bytes_per_s: int = 0  # 0 until measured
+    tokens_unmerged: int = 0  # that it has trained, and can still deliver
     tokens_merged: int = 0  # over the whole run, like `rounds`
     rounds: int = 0
     heldout: float | None = None  # of the run's model on this learner's own data, in a run without a corpus
@@ -835,7 +836,7 @@ def _learner(learner: LearnerStatus, merged: Contributor | None) -> LearnerInfo:
         rate = round(learner.tokens / learner.step * 1e6 / learner.step_time_us, 1)
     elif rate < COARSE_RATE and learner.step_tokens and learner.step_time_us and _is_stepping(learner):
         rate = min(rate + 1, round(learner.step_tokens * 1e6 / learner.step_time_us, 3))
-    copied = ("peer", "host", "connected", "step", "tokens", "loss", "upload_bytes_per_s")
+    copied = ("peer", "host", "connected", "step", "tokens", "tokens_unmerged", "loss", "upload_bytes_per_s")
     return LearnerInfo(
         tokens_merged=merged.tokens if merged else 0,
         rounds=merged.rounds if merged else 0,

@@ -91,7 +91,7 @@ def _propose_end(cooldown: int, mark: int, status: RunStatus, manifest: RunManif
     if not cooldown:
         return Proposal(Changes(tokens=max(1, status.tokens_total)))
     _check_can_cool(status, manifest)
-    end = status.tokens_total + cooldown
+    end = status.tokens_total + sum(each.tokens_unmerged for each in status.learners) + cooldown
     if status.rules["cooldown_from"].value:  # it goes on from the current rate, and its snapshot stays
         return Proposal(Changes(tokens=end))
     rate = float(status.rules["learning_rate"].value)  # no plan may change it any more
