@@ -95,6 +95,8 @@ REMEDIES = {
     "bootstraps_silent": "Check that peer's connection. Then restart a bootstrap, or give new peers --contact "
     "HOST:PORT of the syncer.",
     "publishing_failed": "The syncer's log says why. Check the bucket, its credentials, and --public-url.",
+    "no_room_for_snapshots": "Free space on that machine or raise its --max-disk, or ask for fewer with "
+    "`geo-diloco amend RUN_DIR --set keep_every=N`.",
     "backup_overdue": "Check the syncer's log, and the space and credentials of the backup location.",
 }
 
@@ -188,6 +190,8 @@ def _run_problems(status: RunStatus) -> Iterator[Problem]:
         yield problem("bootstraps_silent", "degraded", "No bootstrap answers, so new peers may not find the run.")
     if (backup := status.backup) and backup.pending_s > 3 * backup.every_s + 600:
         yield problem("backup_overdue", "degraded", f"No backup has succeeded for {duration_text(backup.pending_s)}.")
+    if status.kept and (names := ", ".join(peer[:8] for peer in status.kept.short_servers[:4])):
+        yield problem("no_room_for_snapshots", "degraded", f"Server {names} can't keep all the requested snapshots.")
     if status.publishing and status.publishing.problem:
         cause = f"The servers carry all downloads, because the public location fails: {status.publishing.problem}."
         yield problem("publishing_failed", "degraded", cause)

@@ -14,7 +14,7 @@ import threading
 import time
 from bisect import bisect_left
 from collections.abc import AsyncIterator, Iterable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 
 import torch
@@ -37,6 +37,7 @@ from geo_diloco.runtime.storage.archive import (
     Shortfall,
     SnapshotArchive,
     list_to_json,
+    marks_to_come,
     new_mark,
     room_remedy,
 )
@@ -62,6 +63,12 @@ def reached_marks(spec: EvalSpec, tokens: int) -> set[int]:
     """Return the newest multiple of `keep_every`, and `keep_at`, as far as the run has reached them."""
     multiple = tokens - tokens % spec.keep_every if spec.keep_every else 0
     return {mark for mark in (multiple, spec.keep_at) if 0 < mark <= tokens}
+
+
+def _is_short(info: KeptInfo, wanted: int, syncers_count: int) -> bool:
+    """Return whether a server lacks room for the snapshots to come, or for one that it has already refused."""
+    lacks_one = info.refused > 0 and info.count < syncers_count
+    return info.room is not None and info.room < wanted + lacks_one
 
 
 def commits_since(mark: int, spec: EvalSpec, ledger: Ledger) -> float:
@@ -116,6 +123,7 @@ class KeepHandler:
         self._published: tuple[list[ArchivedSnapshot], BlobRef] | None = None
         """The kept snapshots, and the blob that lists them."""
         self._refused = 0
+        self._short_servers: list[str] = []
         self._listings = _Listings()
         ctx.assets.blobs.origins.append(self._listings)
         self._publishing = threading.Lock()
@@ -135,6 +143,7 @@ class KeepHandler:
             limit=self._archiver.keep_limit(size),
             room=self._archiver.room(size),
             refused=self._refused,
+            short_servers=self._short_servers,
             list_digest=listing.digest,
             list_size=listing.size,
         )
@@ -283,8 +292,32 @@ class KeepHandler:
         while True:
             term = core.ledger.term
             await self._copy_missed()
+            await self.find_short_servers()
             async with at_most(COPY_EVERY_S):
                 await self._driver.wait_until(lambda: core.ledger.term != term)  # noqa: B023
+
+    async def find_short_servers(self) -> None:
+        """On the syncer, find the servers that lack room. A standby may have been away when the owner asked."""
+        core = self._driver.core
+        own = self.status()
+        if own is None or not core.serves:
+            self._short_servers = []
+            return
+        infos = {self._ctx.identity.peer_id: own}
+        for peer in [each.elector.peer for each in core.election.standbys(self._driver.now()) if each.here]:
+            with suppress(TimeoutError, TransferError, RemoteProtocolError):
+                if (url := self._sources.url_of(peer)) and (info := await self._info_of(url)):
+                    infos[peer] = info
+        wanted = marks_to_come(core.rules, core.ledger.tokens_total())
+        short: list[str] = [peer for peer, info in infos.items() if _is_short(info, wanted, own.count)]
+        for server in set(short) - set(self._short_servers):
+            text = f"server {server[:8]} can't keep all the requested snapshots; {room_remedy(deleting_helps=False)}"
+            self._ctx.log.note("room", text, level="warning")
+        self._short_servers = short
+
+    async def _info_of(self, url: str) -> KeptInfo | None:
+        async with asyncio.timeout(ANSWER_S):
+            return RunStatus.parse(await fetch_status(self._session, url)).kept
 
     async def _copy_missed(self) -> set[Shortfall]:
         await asyncio.to_thread(self._publish)  # for the others, even if this server knows none of them
@@ -295,8 +328,7 @@ class KeepHandler:
         async with self._copying:
             await asyncio.to_thread(self._publish)
             try:
-                async with asyncio.timeout(ANSWER_S):
-                    info = RunStatus.parse(await fetch_status(self._session, url)).kept
+                info = await self._info_of(url)
             except (TimeoutError, TransferError, RemoteProtocolError):
                 return Shortfall.SILENT
             try:

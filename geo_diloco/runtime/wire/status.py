@@ -99,6 +99,7 @@ class KeptInfo(_StatusModel):
     limit: int = 0  # the most bytes that they may take
     room: int | None = None  # how many more fit; None before 0.16.0
     refused: int = 0  # the last mark, in tokens, for which there was no room
+    short_servers: list[str] = []  # on the syncer: the servers that can't keep all that the owner has asked for
     list_digest: str = ""  # of the blob that lists them
     list_size: int = 0
 

@@ -171,6 +171,7 @@ def status(changes):
         (RELAY_DOWN | learner("away"), "stalled relay_down"),
         (RELAY_DOWN | {"role": "follower", "election": election(role="peer")}, "stalled relay_down"),
         (RELAY_DOWN | {"disk_full": "1 MB left"}, "stalled disk_full relay_down"),
+        ({"kept": {"short_servers": ["ab" * 32]}}, "degraded no_room_for_snapshots"),
         ({"backup": {"pending_s": 9000}}, "degraded backup_overdue"),
         ({"schedule": {"stop_tokens": 10**400}}, "unknown invalid_status"),
     ],
