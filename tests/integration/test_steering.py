@@ -107,7 +107,6 @@ def test_the_sources_follow_amended_weights_through_a_failover_and_nothing_repea
     assert_replays(tmp_path, "founder", "standby", "first", "site")
 
 
-@pytest.mark.paced
 def test_a_cooldown_reaches_zero_through_an_outage(tmp_path):
     (tmp_path / "run.toml").write_text(MANIFEST + "[stop]\ncommits = 100000\n")  # its corpus needs no server
     with Peers(tmp_path) as peers:
@@ -124,6 +123,7 @@ def test_a_cooldown_reaches_zero_through_an_outage(tmp_path):
     assert sum(0.25 * RATE < each < 0.75 * RATE for each in rates) > 50  # of about 125
 
 
+@pytest.mark.paced
 def test_a_cooldown_survives_a_failover_and_an_extension_goes_on_from_before_it(tmp_path):
     write_run(tmp_path, 1, 1)
     founder = tmp_path / "founder"
