@@ -94,6 +94,9 @@ MEASUREMENTS_WANTED = 16
 STEP_SECONDS_MIN = 0.05
 CHAT_EXAMPLES_SEEN = 30_000
 """A chat run takes one to three epochs, aiming at this many examples."""
+CHAT_RATE_PARAMETERS = 125e6
+CHAT_RATE_MAX = 3e-3
+"""A full fine-tune on chats gets a higher rate below that size, up to this one (`benchmarks.study.chat_rate`)."""
 CHAT_LENGTH_MAX = {True: 4096, False: 1024}
 """The longest sequence length that is chosen for chats: on GPUs, and on CPUs."""
 LOST_ENDS_MAX = 0.05
@@ -614,7 +617,7 @@ def _new_settings(
     optimizer: Literal["muon", "adamw"] = "muon" if use_muon else "adamw"
     rate = min(BASE_RATE_MAX[optimizer], 6e-4 * (125e6 / parameters) ** (1 / 3))
     if continues:
-        rate = min(1e-4, rate / 6) * (batch * length / 8192) ** 0.5  # noisy small steps undo pretraining
+        rate = _fine_tuning_rate(rate, parameters, batch * length, is_chat=base.data.chat is not None)
     if use_muon:
         decays_soon = steps < SHORT_RUN_STEPS and wishes.schedule != "constant"
         rate *= MUON_RATE_FACTOR * (SHORT_RUN_RATE_FACTOR if decays_soon else 1)
@@ -650,6 +653,14 @@ def _new_settings(
         stop=replace(base.stop, tokens=tokens),
         evaluation=_choose_evaluation(base, parameters, length, budget if continues else None, on_gpu=on_gpu),
     )
+
+
+def _fine_tuning_rate(base_rate: float, parameters: int, step_tokens: int, *, is_chat: bool) -> float:
+    """Lower the rate for small steps, whose noise undoes pretraining. A small model needs more to learn chats."""
+    rate = min(1e-4, base_rate / 6)
+    if is_chat:
+        rate *= max(1.0, CHAT_RATE_PARAMETERS / parameters) ** (2 / 3)
+    return float(min(CHAT_RATE_MAX, rate * (step_tokens / 8192) ** 0.5))
 
 
 def _is_too_long(length: int, corpus_tokens: int, heldout_share: float) -> bool:

@@ -17,7 +17,7 @@ from geo_diloco.cli.fleet_text import assumed_links, time_lines
 from geo_diloco.config import load_manifest, manifest_from_toml
 from geo_diloco.data.tokens import batches_for
 from geo_diloco.errors import ConfigError, UserError
-from geo_diloco.manifest import DataSpec, ModelSpec, RunManifest, StopSpec
+from geo_diloco.manifest import ChatSpec, DataSpec, ModelSpec, RunManifest, StopSpec
 from geo_diloco.models.builder import build_model
 from geo_diloco.models.pretrained import prepare_model
 from geo_diloco.planning.recipes.presets import demo_model_config
@@ -341,3 +341,9 @@ def test_a_short_run_gets_a_short_summary_with_one_step_time_and_its_total_traff
     assert len(lines) <= 15 and said.count("per step") == 1 and "step a second" not in said
     assert "traffic in the whole run" in said and "an hour" not in said
     assert lines[-2] == "  geo-diloco start run.toml" and "--relay ADDRESS" in lines[-1]
+
+
+@pytest.mark.parametrize(("parameters", "rate"), [(140_000, 3e-3), (920_000, 9e-4), (135_000_000, 2e-5)])
+def test_a_small_model_gets_the_rate_at_which_it_learns_chats(parameters, rate):
+    base = RunManifest(model=ModelSpec(pretrained="some/model"), data=DataSpec(chat=ChatSpec()))
+    assert choose_settings(base, parameters, 150_000, on_gpu=False).inner.learning_rate == rate
