@@ -38,6 +38,11 @@ REASONS = {
     "template": "refused by the chat template",
 }
 """Why conversations are skipped, by code."""
+_ENDING_TOKENS = 3
+"""How many of an answer's last tokens are searched for its end of turn, which whitespace may follow.
+
+In ChatML, for example, an answer ends with `<|im_end|>` and a newline. The labels of stored runs depend on this value.
+"""
 _BREAK = "\ufdd0"
 """Hides a special token's spelling in a message from the tokenizer, which then removes it. It is no character."""
 _SAMPLE_CHAT = json.dumps(
@@ -156,7 +161,7 @@ class ChatEncoder(Encoder):
             for message in parsed["messages"]:
                 for key in message.keys() & {"content", "reasoning_content"}:
                     message[key] = self._frame.sub(lambda found: found[0][0] + _BREAK + found[0][1:], message[key])
-        except (ValueError, KeyError, TypeError, AttributeError, RecursionError):  # the renderer skips and counts it
+        except ValueError, KeyError, TypeError, AttributeError, RecursionError:  # the renderer skips and counts it
             return conversation
         return json.dumps(parsed).encode()
 
@@ -181,7 +186,8 @@ class ChatEncoder(Encoder):
         is_trained = np.full(len(tokens), self._chat.train_on == "all")
         for start, stop in spans:
             first, last = np.searchsorted(stops, start, side="right"), np.searchsorted(starts, stop)
-            has_end = not self._special.isdisjoint(tokens[max(first, last - 3) : last].tolist())
+            ending = tokens[first:last][-_ENDING_TOKENS:]
+            has_end = not self._special.isdisjoint(ending.tolist())
             # Some templates leave the end of a turn outside their markers, or let the next role's token end it.
             takes_next = not has_end and last < len(tokens) and int(tokens[last]) in self._special
             is_trained[first : last + takes_next] = True
