@@ -17,7 +17,8 @@ from geo_diloco.protocol.ballots import Ballot, Refuse
 from geo_diloco.protocol.chain.base import OwnWork
 from geo_diloco.protocol.chain.fold import Step
 from geo_diloco.protocol.chain.ledger import Ledger
-from geo_diloco.protocol.chain.machine import Chain, Outcome, SyncerChanged
+from geo_diloco.protocol.chain.machine import Chain
+from geo_diloco.protocol.chain.notices import LedgerHooks, Outcome, SyncerChanged
 from geo_diloco.protocol.chain.retention import SPARE_VERSIONS, RetentionPolicy
 from geo_diloco.protocol.collector import CollectorMachine
 from geo_diloco.protocol.effects import Effect, Note, ReadyToLeave, RunFinished, Send
@@ -135,8 +136,7 @@ class PeerMachine:
         )
         self._chain = Chain(
             election,
-            self._on_folded,
-            self._on_rewound,
+            LedgerHooks(applied=self._on_folded, skipped=self._on_skipped, rewound=self._on_rewound),
             retention,
             entries_kept=local_peer.entries_kept,
             only_peer=None if local_peer.may_serve else peer,
@@ -434,6 +434,10 @@ class PeerMachine:
             self._reported_finished = False
         if self._learner is not None:
             self._learner.entry_applied(entry)
+
+    def _on_skipped(self) -> None:
+        if self._learner is not None:
+            self._learner.skipped()
 
     def _on_rewound(self, to: Seq) -> list[Effect]:
         return [] if self._learner is None else self._learner.rewound(to)

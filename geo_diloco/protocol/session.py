@@ -8,7 +8,8 @@ from __future__ import annotations
 
 from geo_diloco.manifest import Digest, MonoMs, PeerId
 from geo_diloco.protocol.ballots import Refuse
-from geo_diloco.protocol.chain.machine import Chain, Outcome, SyncerChanged
+from geo_diloco.protocol.chain.machine import Chain
+from geo_diloco.protocol.chain.notices import Outcome, SyncerChanged
 from geo_diloco.protocol.collector import CollectorMachine
 from geo_diloco.protocol.effects import (
     CloseConnection,

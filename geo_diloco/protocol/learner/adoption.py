@@ -9,7 +9,7 @@ The resume point lags behind the ledger, because a restarted process must see ev
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from math import inf
 
@@ -35,8 +35,8 @@ class _Position:
     """The chain after one entry."""
 
     snapshot: SnapshotLoaded
-    commit: tuple[FragmentId, Version] | None
-    """The fragment and version that must be adopted before a checkpoint may resume here, if the entry is a commit."""
+    awaited: Mapping[int, Version]
+    """For some fragments, the version that must be adopted before a checkpoint may resume here."""
 
 
 class ResumePoint:
@@ -44,30 +44,31 @@ class ResumePoint:
 
     def __init__(self, ledger: Ledger) -> None:
         self._ledger = ledger
-        self._position = self._current_position(None)
+        self._position = self._current_position({})
         self._unadopted: deque[_Position] = deque()
         """Entries not known to be adopted yet, oldest first."""
 
     def start(self) -> None:
         """Start at the loaded ledger's head, up to which everything counts as adopted."""
-        self._position = self._current_position(None)
+        self._position = self._current_position({})
 
     def folded(self, entry: Entry) -> None:
-        """Track an entry that was applied to the ledger.
+        """Track an entry that was applied to the ledger."""
+        self._track({entry.fragment: entry.version} if isinstance(entry, Commit) else {})
 
-        Entries from the end of the run on are ignored, because a resuming process must learn of the end from the chain.
-        """
-        if self._ledger.finished is not None:
-            return
-        self._unadopted.append(
-            self._current_position((entry.fragment, entry.version) if isinstance(entry, Commit) else None)
-        )
+    def skipped(self) -> None:
+        """Track the chain base that the ledger has skipped to. It counts as adopted once all of its heads are."""
+        self._track({p: head.version for p, head in enumerate(self._ledger.heads)})
+
+    def _track(self, awaited: Mapping[int, Version]) -> None:
+        """Queue the ledger's position, unless the run has ended: a resuming process learns that from the chain."""
+        if self._ledger.finished is None:
+            self._unadopted.append(self._current_position(awaited))
 
     def adopted(self, heads: Sequence[FragmentHead]) -> None:
         """Advance to the newest entry up to which every commit is adopted."""
         while self._unadopted:
-            commit = self._unadopted[0].commit
-            if commit is not None and heads[commit[0]].version < commit[1]:
+            if any(heads[p].version < version for p, version in self._unadopted[0].awaited.items()):
                 break
             self._position = self._unadopted.popleft()
 
@@ -75,7 +76,7 @@ class ResumePoint:
         """Forget the entries after `to`, which a reform has abandoned. The ledger is already rewound."""
         self._unadopted = deque(each for each in self._unadopted if each.snapshot.seq <= to)
         if self._position.snapshot.seq > to:
-            self._position = self._current_position(None)
+            self._position = self._current_position({})
 
     def snapshot(self, heads: Sequence[FragmentHead]) -> SnapshotLoaded:
         """Return the position from which a checkpoint taken now resumes.
@@ -85,8 +86,8 @@ class ResumePoint:
         self.adopted(heads)
         return replace(self._position.snapshot, heads=tuple(heads))
 
-    def _current_position(self, commit: tuple[FragmentId, Version] | None) -> _Position:
-        return _Position(self._ledger.snapshot(), commit)
+    def _current_position(self, awaited: Mapping[int, Version]) -> _Position:
+        return _Position(self._ledger.snapshot(), awaited)
 
 
 MERGED_HISTORY_MAX = 4096

@@ -634,6 +634,10 @@ class LearnerMachine:
             self._adoptions.folded(entry)
         self._resume_point.folded(entry)
 
+    def skipped(self) -> None:
+        """Track the chain base that the ledger has just skipped to."""
+        self._resume_point.skipped()
+
     def reached(self, step: Step) -> list[Effect]:
         """Request the adoption of a version that the outer state has reached."""
         undecided = self.accounts[step.fragment].undecided

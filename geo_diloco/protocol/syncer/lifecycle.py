@@ -9,7 +9,8 @@ from __future__ import annotations
 from geo_diloco.manifest import BootId, MonoMs, PeerId, RunId, RunRules
 from geo_diloco.protocol.ballots import Refuse
 from geo_diloco.protocol.chain.ledger import Ledger
-from geo_diloco.protocol.chain.machine import Chain, Outcome
+from geo_diloco.protocol.chain.machine import Chain
+from geo_diloco.protocol.chain.notices import Outcome
 from geo_diloco.protocol.effects import Announce, Effect, Note, Seal, SeekSyncer, Send
 from geo_diloco.protocol.election.events import (
     DurableReached,

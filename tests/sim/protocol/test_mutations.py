@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 
 from geo_diloco.protocol.chain import ledger as ledger_module
+from geo_diloco.protocol.chain import rollback as chain_rollback
 from geo_diloco.protocol.chain.fold import Fold
 from geo_diloco.protocol.chain.ledger import Ledger
 from geo_diloco.protocol.chain.machine import Chain
@@ -302,7 +303,7 @@ def prunes_updates_within_the_staleness_limit(patch: Patch) -> None:
 
 
 def keeps_entries_that_a_reform_abandoned(patch: Patch) -> None:
-    patch.setattr(Chain, "_rewind", lambda self, to: [])
+    patch.setattr(chain_rollback, "_rewind", lambda durable, to: [])
 
 
 def rewinds_the_ledger_but_not_the_state(patch: Patch) -> None:

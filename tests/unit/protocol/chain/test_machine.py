@@ -13,7 +13,8 @@ from geo_diloco.manifest import BootId, Digest, MonoMs, Seq, Term, Version
 from geo_diloco.protocol.ballots import PeerBoot
 from geo_diloco.protocol.chain import tail as tail_module
 from geo_diloco.protocol.chain.fold import Step
-from geo_diloco.protocol.chain.machine import Chain, Outcome, SyncerChanged
+from geo_diloco.protocol.chain.machine import Chain
+from geo_diloco.protocol.chain.notices import LedgerHooks, Outcome, SyncerChanged
 from geo_diloco.protocol.chain.retention import RetentionPolicy
 from geo_diloco.protocol.effects import ApplyUpdate, FetchEntries, FetchFragment, KeepEntry, Note, PersistVote, Prune
 from geo_diloco.protocol.election.machine import Election
@@ -50,7 +51,8 @@ class ChainHarness:
         self.folded: list[Entry] = []
         election = Election(me, ElectionRules(owner=FOUNDER), None, jitter=0)
         retention = RetentionPolicy(versions_kept=1, bytes_kept=0)
-        self.chain = Chain(election, self._on_folded, lambda to: [], retention, entries_kept=0)
+        hooks = LedgerHooks(applied=self._on_folded, skipped=lambda: None, rewound=lambda to: [])
+        self.chain = Chain(election, hooks, retention, entries_kept=0)
         self.chain.load(builder.fork(loaded - 1).snapshot(whole_chain=whole_chain))
 
     def _on_folded(self, entry: Entry) -> None:

@@ -155,3 +155,14 @@ def test_the_resume_point_keeps_adopted_heads_that_are_ahead_of_it() -> None:
     ahead = (head_of(event.entry, event.digest), ledger.heads[1])
     assert point.snapshot(ahead) == replace(early.snapshot(), heads=ahead)
     assert (ahead[0].version, ahead[0].base) == (Version(1), Digest(event.digest))
+
+
+@given(kinds=KINDS, adopted=ADOPTED)
+def test_a_chain_base_becomes_the_resume_point_once_all_of_its_heads_are_adopted(kinds, adopted):
+    chain = grown(ChainBuilder.opened(), kinds)
+    following = Following(chain.fork(1))
+    following.ledger.copy_from(chain.ledger())
+    following.point.skipped()
+    reached = versions(chain, adopted)
+    expected = following.ledger.seq if reached == tuple(chain.versions) else 1
+    assert following.point.snapshot(Past(chain, reached).heads()).seq == expected
