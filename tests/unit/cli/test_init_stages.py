@@ -62,7 +62,7 @@ def test_the_next_stage_has_the_amended_settings_and_says_what_differs(first, tm
     assert 'inner.schedule: "constant" -> "linear"' in said
     assert "stop.tokens: 0 -> 1000000" in said
 
-    said = command("init", tmp_path / "tune.toml", *flags, "--data", "example", "--lora")
+    said = command("init", tmp_path / "tune.toml", *flags, "--data", "example", "--lora", "--yes")  # 64 tokens cut them
     assert "planned anew" in said
     assert 'inner.optimizer: "muon" -> "adamw"' in said
     assert not load_manifest(tmp_path / "tune.toml").rules().is_from_scratch
