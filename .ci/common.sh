@@ -122,7 +122,7 @@ simulations() {
 }
 
 protocol_seeds() {
-    when_idle .venv-test/bin/python -m geo_diloco simulate protocol --seeds "$1" --seconds 60 --jobs 1 >"$scratch/seeds" ||
+    when_idle .venv-test/bin/python -m benchmarks.protocol --seeds "$1" --seconds 60 --jobs 1 >"$scratch/seeds" ||
         { cat "$scratch/seeds"; return 1; }
     tail -n 13 "$scratch/seeds"
 }

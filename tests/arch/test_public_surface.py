@@ -264,7 +264,6 @@ SIMULATE_TRAIN = sorted(
         *("--add-at", "--out", "--plot", "--behave", "--speedup"),
     ]
 )
-SIMULATE_PROTOCOL = ["--hosts", "--jobs", "--json", "--scenario", "--seconds", "--seed", "--seeds"]
 
 
 def _group() -> Any:
@@ -311,9 +310,8 @@ def test_flags_of_each_command_are_these(command: str) -> None:
     assert _flags(_group().get_command(None, command)) == COMMANDS[command]
 
 
-@pytest.mark.parametrize(("simulator", "flags"), [("train", SIMULATE_TRAIN), ("protocol", SIMULATE_PROTOCOL)])
-def test_flags_of_the_simulators_are_these(simulator: str, flags: list[str]) -> None:
-    assert _flags(_group().get_command(None, "simulate").get_command(None, simulator)) == flags
+def test_flags_of_simulate_train_are_these() -> None:
+    assert _flags(_group().get_command(None, "simulate").get_command(None, "train")) == SIMULATE_TRAIN
 
 
 def test_the_commands_of_a_group_are_these() -> None:

@@ -7,7 +7,7 @@ import sys
 
 COMMANDS = [
     *("", "demo", "bootstrap", "init", "start", "join", "doctor", "status", "handover", "export", "replay", "bench"),
-    *("simulate", "simulate train", "simulate protocol", "simulate goodput"),
+    *("simulate", "simulate train", "simulate goodput"),
 ]
 HEAVY = ("torch", "hivemind", "transformers", "aiohttp", "numpy", "rich.live", "geo_diloco.config")
 CODE = f"""

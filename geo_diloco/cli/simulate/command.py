@@ -5,7 +5,6 @@ from __future__ import annotations
 import typer
 
 from geo_diloco.cli.simulate.goodput import goodput
-from geo_diloco.cli.simulate.protocol import protocol
 from geo_diloco.cli.simulate.train import train
 
 app = typer.Typer(
@@ -17,5 +16,4 @@ app = typer.Typer(
 
 
 app.command()(train)
-app.command()(protocol)
 app.command()(goodput)

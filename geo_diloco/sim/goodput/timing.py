@@ -42,8 +42,7 @@ COST_MAX = 60_000
 AHEAD_BYTES = 64 << 10
 """Bytes of an upload that the kernel accepts ahead of the link: 32 KiB unsent, and as much again in flight."""
 NEVER = 10**9
-"""An interval between invariant checks that is so long that none runs. `simulate protocol` runs those checks instead.
-"""
+"""An interval between invariant checks that is so long that none runs. `benchmarks/protocol` runs those checks."""
 SHIFTS_MAX = 3
 """Maximum number of shifts (parts of the day with the same machines on) to simulate.
 

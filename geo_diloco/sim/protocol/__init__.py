@@ -1,1 +1,1 @@
-"""The tensor-free protocol simulator and its invariant checkers."""
+"""The engine of the tensor-free protocol simulator. Its invariant checkers are in `benchmarks/protocol`."""

@@ -189,7 +189,7 @@ class Plan:
     hashes_effects: bool = False
     """Whether to compute `Outcome.effects_digest`, which slows the simulation."""
     has_hostile_peers: bool = False
-    """Whether hostile peers (`byzantine.py`) send to every host for the whole run."""
+    """Whether hostile peers (`benchmarks/protocol/byzantine.py`) send to every host for the whole run."""
 
     @property
     def learners(self) -> tuple[int, ...]:

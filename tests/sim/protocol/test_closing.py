@@ -7,6 +7,7 @@ from math import ceil
 
 import pytest
 
+from benchmarks.protocol.run import Run
 from geo_diloco.manifest import CodecSpec, ElectionSpec, OuterSpec, RunRules, ScriptSpec, StopSpec, SyncSpec
 from geo_diloco.protocol.amendments import Changes
 from geo_diloco.protocol.effects import Note, Send
@@ -16,7 +17,6 @@ from geo_diloco.protocol.messages import Contribution, TrainingLimit
 from geo_diloco.protocol.reasons import Why
 from geo_diloco.sim.protocol import world
 from geo_diloco.sim.protocol.plans import FOUNDER, HostPlan, Plan, PlannedFault, learners
-from geo_diloco.sim.protocol.run import Run
 from geo_diloco.sim.protocol.training import tokens_in_step
 from geo_diloco.sim.protocol.world import Watch
 

@@ -6,12 +6,12 @@ from itertools import pairwise
 
 import pytest
 
+from benchmarks.protocol.run import Run
 from geo_diloco.manifest import ElectionSpec, StopSpec, SyncSpec
 from geo_diloco.protocol.effects import FetchContribution, Merge, Note, Send, TokensDropped
 from geo_diloco.protocol.events import Applied, BlobArrived, DrainAsked, Merged, Received, SeatsWithdrawn
 from geo_diloco.protocol.messages import Decision, ExpectDelta, MergeFailed, MergeRequest, RoundOpen
 from geo_diloco.sim.protocol.plans import FOUNDER, HostPlan, Plan, PlannedFault, learners
-from geo_diloco.sim.protocol.run import Run
 from geo_diloco.sim.protocol.world import Watch
 
 STANDBY = HostPlan(serves=True, elects=True)

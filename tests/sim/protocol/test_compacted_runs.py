@@ -6,8 +6,8 @@ from dataclasses import replace
 
 import pytest
 
+from benchmarks.protocol.run import Run
 from geo_diloco.sim.protocol.plans import drawn_plan
-from geo_diloco.sim.protocol.run import Run
 from tests.support.tiers import weekly
 
 

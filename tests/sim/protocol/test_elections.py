@@ -7,10 +7,10 @@ from statistics import median
 
 import pytest
 
+from benchmarks.protocol.run import Run
 from geo_diloco.protocol.election.elector import CONFIRM_DEATH_MS
 from geo_diloco.protocol.events import SyncerGone
 from geo_diloco.sim.protocol.plans import FOUNDER, FaultKind, HostPlan, Odds
-from geo_diloco.sim.protocol.run import Run
 from tests.support.hash_seeds import printed_under_another_hash_seed
 from tests.support.protocol.election_mutants import MUTANTS, Mutant, found_by
 from tests.support.protocol.election_plans import THREE, VOTER, election_plan, fault, plan_of, storm_plan

@@ -9,6 +9,7 @@ from dataclasses import replace
 
 import pytest
 
+from benchmarks.protocol.run import Run
 from geo_diloco.manifest import StopSpec
 from geo_diloco.protocol.effects import Adopt, Effect, TakeSample, TokensDropped
 from geo_diloco.protocol.events import Adopted, Event, SampleTaken
@@ -17,7 +18,6 @@ from geo_diloco.protocol.schedule import first_due_steps
 from geo_diloco.protocol.syncer import weights
 from geo_diloco.sim.protocol.plans import Plan
 from geo_diloco.sim.protocol.process import Process
-from geo_diloco.sim.protocol.run import Run
 from geo_diloco.sim.protocol.world import Watch
 from tests.support.hash_seeds import printed_under_another_hash_seed
 from tests.support.protocol.plans import fault_free_plan, faulty_plan, hosts, lockstep_plan, lost_learner_plan, simulate

@@ -9,6 +9,7 @@ from dataclasses import replace
 
 import pytest
 
+from benchmarks.protocol.run import Run
 from geo_diloco.manifest import ElectionSpec, StopSpec, SyncSpec
 from geo_diloco.protocol.effects import Effect, Prune
 from geo_diloco.protocol.events import Event, Tick
@@ -16,7 +17,6 @@ from geo_diloco.protocol.messages import Commit, Finished
 from geo_diloco.sim.protocol.disk import SignedEntry
 from geo_diloco.sim.protocol.plans import FOUNDER, HandlerTimes, HostPlan, Plan, PlannedFault, drawn_plan, learners
 from geo_diloco.sim.protocol.process import Process
-from geo_diloco.sim.protocol.run import Run
 from geo_diloco.sim.protocol.world import Watch
 from tests.support.protocol.plans import failover_plan, faulty_plan, simulate
 from tests.support.tiers import weekly

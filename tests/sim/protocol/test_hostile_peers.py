@@ -8,6 +8,9 @@ from typing import get_args
 
 import pytest
 
+from benchmarks.protocol import byzantine
+from benchmarks.protocol.chain_checkers import AuthorityChecker
+from benchmarks.protocol.run import Run, Violation
 from geo_diloco.protocol import peer as peer_module
 from geo_diloco.protocol.ballots import EntryKind
 from geo_diloco.protocol.chain.machine import Chain
@@ -15,10 +18,7 @@ from geo_diloco.protocol.election.forks import Forks
 from geo_diloco.protocol.events import EntryArrived, Received
 from geo_diloco.protocol.messages import Message
 from geo_diloco.protocol.peer import PeerMachine
-from geo_diloco.sim.protocol import byzantine
-from geo_diloco.sim.protocol.chain_checkers import AuthorityChecker
 from geo_diloco.sim.protocol.plans import ACTOR, drawn_plan
-from geo_diloco.sim.protocol.run import Run, Violation
 from geo_diloco.sim.protocol.world import Watch
 from tests.support.protocol.election_plans import fault, plan_of
 from tests.support.protocol.plans import simulate

@@ -8,6 +8,7 @@ from dataclasses import replace
 
 import pytest
 
+from benchmarks.protocol.run import Run
 from geo_diloco.manifest import ElectionSpec, StopSpec, SyncSpec
 from geo_diloco.protocol.effects import Effect, ReadShares, StartTraining
 from geo_diloco.protocol.events import Event, SharesRead, StepDone
@@ -15,7 +16,6 @@ from geo_diloco.protocol.messages import ShareCursor
 from geo_diloco.protocol.shares.table import END
 from geo_diloco.sim.protocol.plans import FOUNDER, PERMANENT_MS, Plan, PlannedFault, drawn_plan, learners
 from geo_diloco.sim.protocol.process import Process
-from geo_diloco.sim.protocol.run import Run
 from geo_diloco.sim.protocol.world import Watch, World
 from tests.support.tiers import weekly
 

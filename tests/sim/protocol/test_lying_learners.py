@@ -4,11 +4,11 @@ from dataclasses import replace
 
 import pytest
 
+from benchmarks.protocol.run import Run
 from geo_diloco.manifest import ElectionSpec, EvalSpec, StopSpec, SyncSpec
 from geo_diloco.protocol.messages import Commit, LeaseChange, Record
 from geo_diloco.sim.protocol.handlers import TRUE_LOSS
 from geo_diloco.sim.protocol.plans import FOUNDER, HostPlan, Plan, PlannedFault, learners
-from geo_diloco.sim.protocol.run import Run
 from tests.support.tiers import weekly
 
 SERVERS = (FOUNDER,) * 3

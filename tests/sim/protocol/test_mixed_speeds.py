@@ -8,12 +8,12 @@ from dataclasses import replace
 
 import pytest
 
+from benchmarks.protocol.run import Run
 from geo_diloco.manifest import StopSpec, SyncSpec
 from geo_diloco.protocol.effects import TokensDropped
 from geo_diloco.protocol.messages import Commit
 from geo_diloco.protocol.reasons import Text, Why
 from geo_diloco.sim.protocol.plans import FOUNDER, FaultKind, HostPlan, Odds, Plan, PlannedFault
-from geo_diloco.sim.protocol.run import Run
 from geo_diloco.sim.protocol.training import tokens_in_step
 from tests.support.tiers import weekly
 

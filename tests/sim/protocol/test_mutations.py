@@ -13,6 +13,8 @@ from typing import Any
 
 import pytest
 
+from benchmarks.protocol.run import Violation
+from benchmarks.protocol.scenarios import play, scenarios
 from geo_diloco.protocol.chain import ledger as ledger_module
 from geo_diloco.protocol.chain import rollback as chain_rollback
 from geo_diloco.protocol.chain.fold import Fold
@@ -38,8 +40,6 @@ from geo_diloco.protocol.syncer.membership import Member
 from geo_diloco.protocol.syncer.open_rounds import OpenRounds
 from geo_diloco.protocol.syncer.quorum import QuorumDecision, decide
 from geo_diloco.sim.protocol.plans import drawn_plan
-from geo_diloco.sim.protocol.run import Violation
-from geo_diloco.sim.protocol.scenarios import play, scenarios
 from tests.support.protocol.election_plans import fault, plan_of
 from tests.support.protocol.plans import failover_plan, faulty_plan, lost_learner_plan, simulate
 

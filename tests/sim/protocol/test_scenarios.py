@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from geo_diloco.sim.protocol.run import Violation
-from geo_diloco.sim.protocol.scenarios import Scenario, play, scenarios
+from benchmarks.protocol.run import Violation
+from benchmarks.protocol.scenarios import Scenario, play, scenarios
 
 ALL = scenarios()
 PLAYED = [scenario for scenario in ALL.values() if scenario.plan is not None]

@@ -1,4 +1,4 @@
-"""The `simulate protocol` command: many seeds, deterministic results and reproducible failures."""
+"""`python -m benchmarks.protocol`: many seeds, deterministic results and reproducible failures."""
 
 from __future__ import annotations
 
@@ -6,25 +6,22 @@ import json
 from typing import Any
 
 import pytest
-import typer
 from typer.testing import CliRunner
 
+from benchmarks.protocol.checkers import CommitChecker
+from benchmarks.protocol.command import app
 from geo_diloco import __version__
-from geo_diloco.cli.simulate.protocol import protocol
 from geo_diloco.errors import ConfigError, SimulationError
 from geo_diloco.protocol.messages import Commit
-from geo_diloco.sim.protocol.checkers import CommitChecker
 from tests.support.hash_seeds import printed_under_another_hash_seed
 
-APP = typer.Typer()
-APP.command()(protocol)
 NUM_SEEDS = 2
 """`.ci/release` runs 150 seeds with the command itself."""
-IN_CHILD = "from tests.sim.protocol.test_simulate_protocol import APP; APP()"
+IN_CHILD = "from benchmarks.protocol.command import app; app()"
 
 
 def simulated(*arguments: str) -> dict[str, Any]:
-    result = CliRunner().invoke(APP, [*arguments, "--json"], catch_exceptions=False)
+    result = CliRunner().invoke(app, [*arguments, "--json"], catch_exceptions=False)
     last: dict[str, Any] = json.loads(result.stdout.splitlines()[-1])
     return last
 
@@ -50,7 +47,7 @@ def test_a_failure_prints_the_seed_version_plan_and_event_log(monkeypatch: pytes
         raise AssertionError("a made-up rule is broken")
 
     monkeypatch.setattr(CommitChecker, "_check", always_fail)
-    result = CliRunner().invoke(APP, ["--seed", "3", "--seeds", "2"])
+    result = CliRunner().invoke(app, ["--seed", "3", "--seeds", "2"])
     assert isinstance(result.exception, SimulationError)
     assert str(result.exception) == f"seed 3 of version {__version__}: a made-up rule is broken"
     assert "'faults'" in result.stdout and "seals found" in result.stdout
@@ -59,24 +56,24 @@ def test_a_failure_prints_the_seed_version_plan_and_event_log(monkeypatch: pytes
 @pytest.mark.parametrize("hosts", ["1-3", "9-5", "many", "5-", "5-99"])
 def test_an_invalid_range_of_hosts_is_refused(hosts: str) -> None:
     with pytest.raises(ConfigError, match="--hosts"):
-        CliRunner().invoke(APP, ["--hosts", hosts], catch_exceptions=False)
+        CliRunner().invoke(app, ["--hosts", hosts], catch_exceptions=False)
 
 
 def test_an_unknown_scenario_lists_the_known_ones() -> None:
     with pytest.raises(ConfigError, match="there are: learner-killed"):
-        CliRunner().invoke(APP, ["--scenario", "none"], catch_exceptions=False)
+        CliRunner().invoke(app, ["--scenario", "none"], catch_exceptions=False)
 
 
 def test_a_scenario_that_needs_real_processes_names_its_test() -> None:
     with pytest.raises(ConfigError, match=r"bootstraps-down: needs real processes; run the test .*tests/integration"):
-        CliRunner().invoke(APP, ["--scenario", "bootstraps-down"], catch_exceptions=False)
+        CliRunner().invoke(app, ["--scenario", "bootstraps-down"], catch_exceptions=False)
 
 
 def test_the_scenarios_can_be_listed() -> None:
-    listed = CliRunner().invoke(APP, ["--scenario", "list"], catch_exceptions=False).stdout
+    listed = CliRunner().invoke(app, ["--scenario", "list"], catch_exceptions=False).stdout
     assert "syncer-killed" in listed and "a test: tests/" in listed
 
 
 def test_the_text_output_ends_with_a_verdict() -> None:
-    output = CliRunner().invoke(APP, ["--seconds", "10", "--hosts", "3"], catch_exceptions=False).stdout.splitlines()
+    output = CliRunner().invoke(app, ["--seconds", "10", "--hosts", "3"], catch_exceptions=False).stdout.splitlines()
     assert output[-1].startswith("No invariant was broken in the run. simulated_s counts more than the training")

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 
 import pytest
 
+from benchmarks.protocol.run import Run
 from geo_diloco.manifest import ElectionSpec, EvalSpec, SyncSpec
 from geo_diloco.sim.protocol.plans import (
     FOUNDER,
@@ -20,7 +21,6 @@ from geo_diloco.sim.protocol.plans import (
     drawn_plan,
 )
 from geo_diloco.sim.protocol.process import Process
-from geo_diloco.sim.protocol.run import Run
 from tests.support.protocol.election_plans import FIVE, THREE, VOTER
 from tests.support.tiers import weekly
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from dataclasses import replace
 
+from benchmarks.protocol.run import Run
 from geo_diloco.manifest import StopSpec, SyncSpec
 from geo_diloco.protocol.effects import KeepEntry, StageUpdate
 from geo_diloco.protocol.events import EntryStored, Merged, UploadDone
@@ -12,7 +13,6 @@ from geo_diloco.sim.clock import EventQueue
 from geo_diloco.sim.protocol.handlers import DELTA_BYTES, HEAD_START_MS
 from geo_diloco.sim.protocol.network import BlobTransfer, SharedUplink
 from geo_diloco.sim.protocol.plans import FOUNDER, HandlerTimes, HostPlan, Plan, learners
-from geo_diloco.sim.protocol.run import Run
 from geo_diloco.sim.protocol.world import Watch
 
 

@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 
+from benchmarks.protocol.run import Violation
 from geo_diloco.manifest import Seq, Term
 from geo_diloco.protocol.ballots import Ack, Append, Rank, majority
 from geo_diloco.protocol.chain.ledger import Ledger
@@ -27,7 +28,6 @@ from geo_diloco.protocol.election.state import ElectionRules, ElectionState
 from geo_diloco.protocol.election.tenure import Tenure
 from geo_diloco.protocol.election.voting import Verdict, may_vote
 from geo_diloco.protocol.reasons import Reason, Why
-from geo_diloco.sim.protocol.run import Violation
 from tests.support.protocol.election_plans import election_plan
 from tests.support.protocol.plans import simulate
 

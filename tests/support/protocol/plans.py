@@ -9,9 +9,9 @@ from __future__ import annotations
 import random
 from dataclasses import replace
 
+from benchmarks.protocol.run import Outcome, Run
 from geo_diloco.manifest import ElectionSpec, StopSpec, SyncSpec
 from geo_diloco.sim.protocol.plans import FOUNDER, PERMANENT_MS, FaultKind, HostPlan, Odds, Plan, PlannedFault, learners
-from geo_diloco.sim.protocol.run import Outcome, Run
 
 FOUNDER_ALONE = ElectionSpec(electors=1, lease_seconds=3.0)
 KINDS: tuple[FaultKind, ...] = ("crash", "crash", "freeze", "cut", "leave")

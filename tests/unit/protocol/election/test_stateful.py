@@ -14,6 +14,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule
 
+from benchmarks.protocol.chain_checkers import ElectionInvariants
 from geo_diloco.manifest import BootId, BranchId, Digest, MonoMs, PeerId, Seq, Term
 from geo_diloco.protocol.ballots import EntrySummary, Opened, PeerBoot, VoteRecord
 from geo_diloco.protocol.effects import DialStandby, PersistVote, Send, SendEntries
@@ -44,7 +45,6 @@ from geo_diloco.protocol.events import (
     Tick,
     VotePersisted,
 )
-from geo_diloco.sim.protocol.chain_checkers import ElectionInvariants
 from geo_diloco.sim.protocol.disk import fake_digest
 
 PEERS = 3

@@ -12,6 +12,8 @@ import random
 from dataclasses import replace
 from typing import get_args
 
+from benchmarks.protocol.chain_checkers import lineage_at, roster_at
+from benchmarks.protocol.forgery import conflicting_entry, forged, takeover
 from geo_diloco.manifest import (
     WIRE_VERSION,
     BootId,
@@ -80,9 +82,7 @@ from geo_diloco.protocol.messages import (
     TrainingLimit,
     Welcome,
 )
-from geo_diloco.sim.protocol.chain_checkers import lineage_at, roster_at
 from geo_diloco.sim.protocol.disk import LAYOUT, SignedEntry, fake_digest, fake_peer
-from geo_diloco.sim.protocol.forgery import conflicting_entry, forged, takeover
 from geo_diloco.sim.protocol.process import Process
 from geo_diloco.sim.protocol.world import Watch, World
 

@@ -8,11 +8,11 @@ from dataclasses import dataclass, replace
 from importlib import resources
 from typing import Any
 
+from benchmarks.protocol.run import Outcome, Run, Violation
 from geo_diloco.manifest import ElectionSpec, StopSpec, SyncSpec
 from geo_diloco.protocol.amendments import Changes
 from geo_diloco.protocol.chain.retention import ENTRIES_KEPT
 from geo_diloco.sim.protocol.plans import FOUNDER, PERMANENT_MS, SYNCER, HostPlan, Odds, Plan, PlannedFault
-from geo_diloco.sim.protocol.run import Outcome, Run, Violation
 
 SYNC = SyncSpec(interval_steps=8, num_fragments=2, overlap_steps=2)
 RECOVERY_S = 5.0
@@ -52,7 +52,7 @@ class Scenario:
 
 def scenarios() -> dict[str, Scenario]:
     """Return all scenarios by name, in the order of the file."""
-    text = resources.files("geo_diloco.sim.protocol").joinpath("scenarios.toml").read_text("utf-8")
+    text = resources.files("benchmarks.protocol").joinpath("scenarios.toml").read_text("utf-8")
     return {name: _scenario(name, data) for name, data in tomllib.loads(text).items()}
 
 

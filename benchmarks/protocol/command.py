@@ -1,4 +1,4 @@
-"""`geo-diloco simulate protocol`: run the production core under seeded faults.
+"""Run the production core under seeded faults.
 
 A failure prints what is needed to reproduce it: the seed, version, plan and the end of the event log.
 """
@@ -16,14 +16,20 @@ from typing import Annotated, Any
 
 import typer
 
+from benchmarks.protocol.run import Outcome, Run, Violation
+from benchmarks.protocol.scenarios import play, scenarios
 from geo_diloco import __version__
 from geo_diloco.cli.options import answer, say
 from geo_diloco.errors import ConfigError, SimulationError
+from geo_diloco.sim.protocol.plans import drawn_plan
 
 SEEDS_MAX = 1_000_000
 HOSTS_MIN, HOSTS_MAX = 2, 64
 
+app = typer.Typer(add_completion=False, rich_markup_mode=None)
 
+
+@app.command()
 def protocol(
     scenario: Annotated[
         str | None, typer.Option(help="What fails, by name; `list` shows all names. [default: drawn from the seed]")
@@ -111,10 +117,6 @@ def _results(options: _RunOptions, seeds: range, jobs: int) -> Iterator[_Result]
 
 
 def _run(options: _RunOptions, seed: int) -> _Result:
-    from geo_diloco.sim.protocol.plans import drawn_plan
-    from geo_diloco.sim.protocol.run import Outcome, Run, Violation
-    from geo_diloco.sim.protocol.scenarios import play, scenarios
-
     began = time.perf_counter()
 
     def go() -> Outcome:
@@ -141,9 +143,6 @@ def _run(options: _RunOptions, seed: int) -> _Result:
 
 def _report(options: _RunOptions, result: _Result, *, as_json: bool) -> None:
     """Print the plan and event log that are needed to reproduce a failure."""
-    from geo_diloco.sim.protocol.plans import drawn_plan
-    from geo_diloco.sim.protocol.scenarios import scenarios
-
     plan: Any = None if options.scenario is None else scenarios()[options.scenario].plan
     plan = plan or drawn_plan(result.seed, seconds=options.seconds, num_hosts=options.hosts)
     say(pformat(asdict(plan), width=120, sort_dicts=False), err=as_json)
@@ -187,16 +186,12 @@ def _verdict(num_runs: int) -> str:
 
 
 def _list_scenarios() -> None:
-    from geo_diloco.sim.protocol.scenarios import scenarios
-
     for name, scenario in scenarios().items():
         where = f" (a test: {scenario.test})" if scenario.test else ""
         answer(f"{name:28} {scenario.row}{where}")
 
 
 def _check_scenario(name: str | None) -> str | None:
-    from geo_diloco.sim.protocol.scenarios import scenarios
-
     if name is None:
         return None
     if name in scenarios() and scenarios()[name].plan is None:

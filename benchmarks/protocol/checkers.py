@@ -12,12 +12,12 @@ from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 
+from benchmarks.protocol.chain_checkers import lineage_at
 from geo_diloco.manifest import Digest, FragmentId
 from geo_diloco.protocol.effects import Effect, PersistAccounts, Prune, TokensDropped, TokensMerged
 from geo_diloco.protocol.events import Event, Received, Resumed
 from geo_diloco.protocol.messages import Amendment, Commit, ContributionId, Decision, Found
 from geo_diloco.protocol.reasons import Why, code_of
-from geo_diloco.sim.protocol.chain_checkers import lineage_at
 from geo_diloco.sim.protocol.disk import SignedEntry
 from geo_diloco.sim.protocol.process import Host, Process
 from geo_diloco.sim.protocol.work import TOLERANCE, StepKey

@@ -8,11 +8,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from itertools import pairwise
 
-from geo_diloco.common.wording import with_text
-from geo_diloco.protocol.effects import TokensMerged
-from geo_diloco.protocol.messages import Commit
-from geo_diloco.sim.protocol.byzantine import HostilePeers
-from geo_diloco.sim.protocol.chain_checkers import (
+from benchmarks.protocol.byzantine import HostilePeers
+from benchmarks.protocol.chain_checkers import (
     AuthorityChecker,
     BranchChecker,
     DurableChecker,
@@ -20,7 +17,7 @@ from geo_diloco.sim.protocol.chain_checkers import (
     LeaseChecker,
     StallChecker,
 )
-from geo_diloco.sim.protocol.checkers import (
+from benchmarks.protocol.checkers import (
     CommitChecker,
     ContributionWatch,
     PruneChecker,
@@ -30,6 +27,9 @@ from geo_diloco.sim.protocol.checkers import (
     WorkChecker,
     fresh_in,
 )
+from geo_diloco.common.wording import with_text
+from geo_diloco.protocol.effects import TokensMerged
+from geo_diloco.protocol.messages import Commit
 from geo_diloco.sim.protocol.plans import Plan
 from geo_diloco.sim.protocol.process import Process
 from geo_diloco.sim.protocol.training import tokens_in_step
