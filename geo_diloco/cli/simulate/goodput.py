@@ -13,26 +13,23 @@ from typing import Annotated
 
 import typer
 
-from geo_diloco.cli.options import answer, check_number, say
+from geo_diloco.cli.options import answer, check_number
 from geo_diloco.errors import ConfigError
 from geo_diloco.manifest.codecs import CODEC_NAMES_TEXT, CODECS, DEFAULT_CODEC
 from geo_diloco.sim.goodput.model import DAY_S, FITTED, PLAN_SCALE, FailureModel, System
-from geo_diloco.sim.goodput.published import CHIPS, rows
+from geo_diloco.sim.goodput.published import CHIPS
 
 CHIPS_MAX = 10**9
 LEARNERS_MAX = 1024
 SEEDS_MAX = 1000
 COST_S_MAX = 600.0
 """Limit on the estimated CPU seconds of one command."""
-REPORTS = ("--paper", "--calibrate", "--scavenge", "--bandwidth", "--fleet", "--from-tape")
-_TABLES = ("", "--paper")
-_PLANS = (*_TABLES, "--write-plan")
-_CHIPS = (*_PLANS, "--calibrate")
-_SIMULATED = (*_TABLES, "--calibrate", "--fleet", "--from-tape")
+REPORTS = ("--bandwidth", "--fleet", "--from-tape")
+_SIMULATED = ("", "--fleet", "--from-tape")
 _ONLY_FOR = {
-    **dict.fromkeys(("slice_chips", "step_spread"), _CHIPS),
-    **dict.fromkeys(("downscale_s", "upscale_s", "return_s", "lost_s"), _PLANS),
-    **dict.fromkeys(("quorum", "grace"), _TABLES),
+    **dict.fromkeys(("slice_chips", "step_spread"), ("", "--write-plan")),
+    **dict.fromkeys(("downscale_s", "upscale_s", "return_s", "lost_s"), ("", "--write-plan")),
+    **dict.fromkeys(("quorum", "grace"), ("",)),
     **dict.fromkeys(("days", "seeds"), _SIMULATED),
     "seed": (*_SIMULATED, "--write-plan"),
     **dict.fromkeys(("params", "step_s", "sites", "interval", "codec", "utilisation"), ("--bandwidth",)),
@@ -51,9 +48,6 @@ DownscaleS = Annotated[float | None, typer.Option(help="Seconds of stall to drop
 UpscaleS = Annotated[float | None, typer.Option(help="Seconds of stall to restore a slice. [default: fitted]")]
 ReturnS = Annotated[float | None, typer.Option(help="Mean seconds until a slice is back. [default: fitted]")]
 StepSpread = Annotated[float, typer.Option(help="Coefficient of variation of the slices' step times.")]
-Paper = Annotated[bool, typer.Option("--paper", hidden=True, help="Compare with the paper's goodput table.")]
-Calibrate = Annotated[bool, typer.Option("--calibrate", hidden=True, help="Fit the constants to the paper.")]
-Scavenge = Annotated[bool, typer.Option("--scavenge", hidden=True, help="Estimate the gain of temporary compute.")]
 FleetFile = Annotated[Path | None, typer.Option(help="Predict throughput for this file, such as examples/fleet.toml.")]
 FromTape = Annotated[Path | None, typer.Option(help="Predict throughput from a syncer's tape.jsonl.")]
 HoldOut = Annotated[float, typer.Option(help="Predict this final fraction of the tape from the rest, such as 0.5.")]
@@ -78,9 +72,6 @@ def goodput(
     days: Annotated[float, typer.Option(help="Days that are simulated for each seed.")] = 30.0,
     seeds: Annotated[int, typer.Option(help="Run this many seeds, from --seed on.")] = 5,
     seed: Annotated[int, typer.Option(help="The first seed.")] = 0,
-    paper: Paper = False,
-    calibrate: Calibrate = False,
-    scavenge: Scavenge = False,
     bandwidth: Annotated[bool, typer.Option("--bandwidth", help="Estimate the Gbit/s that a site needs.")] = False,
     params: Annotated[str, typer.Option(help="Comma-separated model sizes.")] = "1B,5B,10B,100B",
     step_s: Annotated[float, typer.Option(help="Step time in seconds.")] = 1.0,
@@ -101,11 +92,11 @@ def goodput(
 
     By default, print a table for --chips and --learners. "Fitted" defaults reproduce the paper's baselines.
     """
-    kinds = (paper, calibrate, scavenge, bandwidth, fleet is not None, from_tape is not None)
+    kinds = (bandwidth, fleet is not None, from_tape is not None)
     report = _pick_report(dict(zip(REPORTS, kinds, strict=True)), with_systems={chips, learners, mtbi_days} != {None})
     _check_flags(context, report or ("--write-plan" if write_plan is not None else ""), plot, write_plan)
     times = {"downscale_s": downscale_s, "upscale_s": upscale_s, "return_s": return_s, "lost_s": lost_s}
-    failures = _failure_model(
+    failures = failure_model(
         seeds=(seeds, seed),
         times=times,
         days=days,
@@ -119,12 +110,6 @@ def goodput(
         _write_plan(
             write_plan, _systems(chips, learners, failures), failures, (plan_scale, plan_seconds), as_json=as_json
         )
-    elif report == "--paper":
-        _paper(failures, plot, as_json=as_json)
-    elif report == "--calibrate":
-        _calibrate(failures, as_json=as_json)
-    elif report == "--scavenge":
-        _scavenge(plot, as_json=as_json)
     elif report == "--bandwidth":
         line = {"step_s": step_s, "sites": sites, "interval_steps": interval, "utilisation": utilisation}
         _bandwidth(params, codec, line, as_json=as_json)
@@ -183,52 +168,10 @@ def _fleet(file: Path | None, tape: Path | None, hold_out: float, failures: Fail
     answer(json.dumps(result.to_json()) if as_json else result.text())
 
 
-def _paper(failures: FailureModel, plot: Path | None, *, as_json: bool) -> None:
-    from geo_diloco.cli.simulate.goodput_report import paper_json, paper_text
-    from geo_diloco.sim.goodput.paper import goodput_cells
-
-    systems = [system for row, _ in rows() for system in row]
-    fewest = min(system.learners for system in systems if system.kind == "decoupled")
-    if failures.quorum > fewest:
-        raise ConfigError(
-            f"--quorum {failures.quorum}: one row of the report has only {fewest} learners, so no round would close; "
-            "lower the quorum"
-        )
-    _check_cost(systems, failures)
-    cells = goodput_cells(failures)
-    answer(json.dumps(paper_json(cells, failures)) if as_json else paper_text(cells, failures))
-    if plot is not None:
-        from geo_diloco.cli.simulate.goodput_plot import plot_goodput
-
-        published = {cell.outcome.system: float(cell.published) for cell in cells}
-        plot_goodput([cell.outcome for cell in cells], plot, published=published)
-
-
-def _calibrate(failures: FailureModel, *, as_json: bool) -> None:
-    from geo_diloco.cli.simulate.goodput_report import calibration_json, calibration_text
-    from geo_diloco.sim.goodput.calibration import fit_scavenging, fit_times
-
-    found = fit_times(failures, lambda line: say(line, err=True)), fit_scavenging()
-    answer(json.dumps(calibration_json(*found)) if as_json else calibration_text(*found))
-
-
-def _scavenge(plot: Path | None, *, as_json: bool) -> None:
-    from geo_diloco.cli.simulate.goodput_report import scavenge_json, scavenge_text
-    from geo_diloco.sim.goodput.paper import scavenge_cells
-    from geo_diloco.sim.goodput.scavenging import FITTED_SCAVENGING
-
-    cells = scavenge_cells(FITTED_SCAVENGING)
-    answer(json.dumps(scavenge_json(cells)) if as_json else scavenge_text(cells))
-    if plot is not None:
-        from geo_diloco.cli.simulate.goodput_plot import plot_scavenging
-
-        plot_scavenging(cells, plot)
-
-
 def _bandwidth(params: str, codec: str, line: dict[str, float], *, as_json: bool) -> None:
     from geo_diloco.cli.simulate.goodput_report import bandwidth_json, bandwidth_text
     from geo_diloco.sim.goodput.bandwidth import BandwidthCase
-    from geo_diloco.sim.goodput.paper import bandwidth_pairs
+    from geo_diloco.sim.goodput.published import bandwidth_pairs
 
     if codec not in CODECS:
         raise ConfigError(f"--codec {codec}: no such codec; there are: {', '.join(CODECS)}")
@@ -255,7 +198,7 @@ def _table(systems: list[System], failures: FailureModel, plot: Path | None, *, 
     from geo_diloco.cli.simulate.goodput_report import table_json, table_text
     from geo_diloco.sim.goodput.systems import simulate
 
-    _check_cost(systems, failures)
+    check_cost(systems, failures)
     outcomes = [simulate(system, failures) for system in systems]
     answer(json.dumps(table_json(outcomes, failures)) if as_json else table_text(outcomes, failures))
     if plot is not None:
@@ -281,7 +224,7 @@ def _systems(chips: str | None, learners: str | None, failures: FailureModel) ->
     return systems + [System(kind="decoupled", chips=n, learners=m) for m in groups for n in numbers]
 
 
-def _check_cost(systems: list[System], failures: FailureModel) -> None:
+def check_cost(systems: list[System], failures: FailureModel) -> None:
     """Refuse a simulation that would take too long, as with very long return times or very many groups."""
     from geo_diloco.sim.goodput.lanes import cost_s
 
@@ -296,7 +239,7 @@ def _check_cost(systems: list[System], failures: FailureModel) -> None:
         )
 
 
-def _failure_model(
+def failure_model(
     *, seeds: tuple[int, int], times: dict[str, float | None], days: float, mtbi_days: float, slice_chips: int,
     step_spread: float, quorum: int, grace: bool,
 ) -> FailureModel:  # fmt: skip
@@ -350,6 +293,6 @@ def _check_can_plot(path: Path, report: str) -> None:
     """Check, before simulating, that the report has a plot and that its file can be written."""
     from geo_diloco.cli.simulate.goodput_plot import check_plot
 
-    if report not in ("", "--paper", "--scavenge"):
+    if report:
         raise ConfigError(f"--plot {path}: there is no plot for {report}; leave one of them out")
     check_plot(path)

@@ -11,7 +11,6 @@ from typing import Any
 from geo_diloco.cli.simulate.goodput_report import short
 from geo_diloco.errors import ConfigError
 from geo_diloco.sim.goodput.model import GoodputOutcome, System
-from geo_diloco.sim.goodput.paper import ScavengeCell
 
 SUFFIXES = (".png", ".svg", ".pdf")
 SIZE_INCHES = (7.0, 4.5)
@@ -43,7 +42,7 @@ def plot_goodput(
     outcomes: Sequence[GoodputOutcome], path: Path, *, published: Mapping[System, float] | None = None
 ) -> None:
     """Plot goodput against chips, with a line for each system and crosses for published values."""
-    figure, axes = _axes("chips", "goodput (%)")
+    figure, axes = labelled_axes("chips", "goodput (%)")
     for name in dict.fromkeys(each.system.name for each in outcomes):
         row = [each for each in outcomes if each.system.name == name]
         chips = [each.system.chips for each in row]
@@ -59,22 +58,7 @@ def plot_goodput(
     save(figure, path)
 
 
-def plot_scavenging(cells: Sequence[ScavengeCell], path: Path) -> None:
-    """Plot training time against extra compute, with bars for our values and crosses for published ones."""
-    figure, axes = _axes("opportunistic compute", "time to the token budget")
-    methods = list(dict.fromkeys(cell.method for cell in cells))
-    width = 0.8 / len(methods)
-    for i, method in enumerate(methods):
-        row = [cell for cell in cells if cell.method == method]
-        at = [place + (i - (len(methods) - 1) / 2) * width for place in range(len(row))]
-        axes.bar(at, [cell.time for cell in row], width=width, label=method)
-        axes.plot(at, [cell.published for cell in row], linestyle="none", marker="x", color="black")
-        axes.set_xticks(range(len(row)), [f"+{cell.extra:.0%}" for cell in row])
-    axes.legend(title="x: published")
-    save(figure, path)
-
-
-def _axes(x_label: str, y_label: str) -> tuple[Any, Any]:
+def labelled_axes(x_label: str, y_label: str) -> tuple[Any, Any]:
     from matplotlib.figure import Figure
 
     figure = Figure(figsize=SIZE_INCHES, dpi=DPI, layout="constrained")  # no pyplot: no window, no global state

@@ -4,68 +4,21 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import asdict
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from geo_diloco import __version__
 from geo_diloco.cli.tables import drawn
 from geo_diloco.sim.goodput.bandwidth import BandwidthCase, BandwidthNeeds, needs
-from geo_diloco.sim.goodput.model import RESHAPE_S, RETURN_S, FailureModel, GoodputOutcome
-from geo_diloco.sim.goodput.paper import Cell, ScavengeCell, differences, mean_difference
+from geo_diloco.sim.goodput.model import FailureModel, GoodputOutcome
 from geo_diloco.sim.goodput.published import SOURCE, Bandwidth
-from geo_diloco.sim.goodput.scavenging import FITTED_SCAVENGING as SHIPPED
-
-if TYPE_CHECKING:
-    from geo_diloco.sim.goodput.calibration import Fit
 
 
-def paper_text(cells: Sequence[Cell], failures: FailureModel) -> str:
-    """Format simulated and published goodput side by side, followed by uptime and the spread over seeds."""
-    return "\n".join(
-        [
-            f"goodput in percent: ours / published ({SOURCE}) / difference",
-            _by_chips(cells, lambda cell: f"{cell.goodput:.1f} / {cell.published} / {cell.difference:+.1f}"),
-            "",
-            f"uptime in percent: at least {failures.quorum} of the learners train",
-            _by_chips(cells, lambda cell: f"{100 * cell.outcome.uptime:.2f}"),
-            "",
-            f"decoupled, predicted: mean difference {mean_difference(list(cells)):.2f} points, "
-            f"largest {max(differences(list(cells), decoupled=True)):.2f}",
-            f"baselines, which the constants were fitted on: {mean_difference(list(cells), decoupled=False):.2f}, "
-            f"{max(differences(list(cells), decoupled=False)):.2f}",
-            f"largest spread over {len(failures.seeds)} seeds of {failures.days:g} days: "
-            f"{100 * max(cell.outcome.spread for cell in cells):.2f} points",
-            _times_text(failures),
-        ]
-    )
-
-
-def _times_text(failures: FailureModel) -> str:
+def times_text(failures: FailureModel) -> str:
     times = failures.times
     return (
-        f"downscale {times.downscale_s:g} s, upscale {times.upscale_s:g} s, return {times.return_s:g} s "
-        f"(`--calibrate` redoes the fit), slices of {failures.slice_chips} chips"
+        f"downscale {times.downscale_s:g} s, upscale {times.upscale_s:g} s, return {times.return_s:g} s, "
+        f"slices of {failures.slice_chips} chips"
     )
-
-
-def _by_chips(cells: Sequence[Cell], format_cell: Any) -> str:
-    chips = list(dict.fromkeys(cell.outcome.system.chips for cell in cells))
-    names = list(dict.fromkeys(cell.outcome.system.name for cell in cells))
-    rows = [[name, *(format_cell(cell) for cell in cells if cell.outcome.system.name == name)] for name in names]
-    return drawn(["system", *(short(number) for number in chips)], rows)
-
-
-def paper_json(cells: Sequence[Cell], failures: FailureModel) -> dict[str, Any]:
-    return {
-        "cells": [
-            outcome_json(cell.outcome) | {"published": cell.published, "difference": round(cell.difference, 3)}
-            for cell in cells
-        ],
-        "mean_abs_diff_decoupled": round(mean_difference(list(cells)), 3),
-        "max_abs_diff_decoupled": round(max(differences(list(cells), decoupled=True)), 3),
-        "mean_abs_diff_baselines": round(mean_difference(list(cells), decoupled=False), 3),
-        "source": SOURCE,
-        **failure_model_json(failures),
-    }
 
 
 def table_text(outcomes: Sequence[GoodputOutcome], failures: FailureModel) -> str:
@@ -82,7 +35,7 @@ def table_text(outcomes: Sequence[GoodputOutcome], failures: FailureModel) -> st
         for each in outcomes
     ]
     headings = ["system", "chips", "goodput %", "uptime %", "seeds +-", "failures/h", "participants", "in time %"]
-    return "\n".join([drawn(headings, rows), _times_text(failures)])
+    return "\n".join([drawn(headings, rows), times_text(failures)])
 
 
 def table_json(outcomes: Sequence[GoodputOutcome], failures: FailureModel) -> dict[str, Any]:
@@ -107,73 +60,6 @@ def outcome_json(outcome: GoodputOutcome) -> dict[str, Any]:
 
 def failure_model_json(failures: FailureModel) -> dict[str, Any]:
     return {"world": asdict(failures) | {"seeds": list(failures.seeds)}, "version": __version__}
-
-
-def calibration_text(times: Fit, scavenging: Fit) -> str:
-    rows = [
-        ["reshape time, down and up (s)", f"{times.first:g}", f"{RESHAPE_S:g}"],
-        ["return time (s)", f"{times.second:g}", f"{RETURN_S:g}"],
-        ["scavenging: share of the tokens", f"{scavenging.first:g}", f"{SHIPPED.tokens_share:g}"],
-        ["scavenging: wait for one group (steps)", f"{scavenging.second:g}", f"{SHIPPED.wait_steps:g}"],
-    ]
-    return "\n".join(
-        [
-            drawn(["constant", "fitted", "shipped"], rows),
-            f"goodput of the two baselines: root mean square difference {times.rms:.2f} points; ours minus published "
-            + ", ".join(f"{each:+.1f}" for each in times.residuals),
-            f"scavenging, data-parallel: {scavenging.rms:.3f}; "
-            + ", ".join(f"{each:+.3f}" for each in scavenging.residuals),
-            f"fitted on data-parallel and elastic data-parallel of {SOURCE} only",
-        ]
-    )
-
-
-def calibration_json(times: Fit, scavenging: Fit) -> dict[str, Any]:
-    return {
-        "reshape_s": times.first,
-        "return_s": times.second,
-        "residuals": [round(each, 3) for each in times.residuals],
-        "rms": round(times.rms, 3),
-        "scavenging": {
-            "tokens_share": scavenging.first,
-            "wait_steps": scavenging.second,
-            "residuals": [round(each, 4) for each in scavenging.residuals],
-        },
-        "version": __version__,
-    }
-
-
-def scavenge_text(cells: Sequence[ScavengeCell]) -> str:
-    extras = list(dict.fromkeys(cell.extra for cell in cells))
-    rows = []
-    for method in dict.fromkeys(cell.method for cell in cells):
-        row = [cell for cell in cells if cell.method == method]
-        rows.append([method, *(f"{cell.time:.2f} / {cell.published:.2f} / {cell.difference:+.2f}" for cell in row)])
-    return "\n".join(
-        [
-            f"time to the token budget: ours / published ({SOURCE}) / difference",
-            drawn(["method", *(f"+{extra:.0%}" for extra in extras)], rows),
-            "fitted on the data-parallel row; the decoupled row is predicted",
-        ]
-    )
-
-
-def scavenge_json(cells: Sequence[ScavengeCell]) -> dict[str, Any]:
-    return {
-        "cells": [
-            {
-                "system": cell.method,
-                "extra": cell.extra,
-                "time": round(cell.time, 4),
-                "published": cell.published,
-                "difference": round(cell.difference, 4),
-            }
-            for cell in cells
-        ],
-        "max_abs_diff_decoupled": round(max(abs(c.difference) for c in cells if c.method == "decoupled"), 4),
-        "source": SOURCE,
-        "version": __version__,
-    }
 
 
 def bandwidth_text(cases: Sequence[BandwidthCase], pairs: Sequence[tuple[Bandwidth, BandwidthNeeds]]) -> str:

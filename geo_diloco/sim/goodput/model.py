@@ -39,7 +39,7 @@ class Times:
 
 RESHAPE_S = 14.0
 RETURN_S = 66.0
-"""This and `RESHAPE_S` are fitted to the paper's two baselines by `simulate goodput --calibrate`."""
+"""This and `RESHAPE_S` are fitted to the paper's two baselines by `python -m benchmarks.goodput calibrate`."""
 
 FITTED = Times(downscale_s=RESHAPE_S, upscale_s=RESHAPE_S, return_s=RETURN_S)
 

@@ -6,8 +6,9 @@ interruption per chip and year), but not the downscale, upscale and return times
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
+from geo_diloco.sim.goodput.bandwidth import BandwidthCase, BandwidthNeeds, needs
 from geo_diloco.sim.goodput.model import System
 
 SOURCE = "arXiv 2604.21428"
@@ -61,4 +62,13 @@ def rows() -> list[tuple[list[System], tuple[int, ...]]]:
     ]
     for learners, figures in DECOUPLED.items():
         found.append(([System(kind="decoupled", chips=chips, learners=learners) for chips in CHIPS], figures))
+    return found
+
+
+def bandwidth_pairs(utilisation: float) -> list[tuple[Bandwidth, BandwidthNeeds]]:
+    """Pair each published bandwidth with our estimate for it."""
+    found = []
+    for pair in BANDWIDTHS:
+        case = BandwidthCase(params=pair.params, step_s=pair.step_s, sites=pair.sites, codec=pair.codec)
+        found.append((pair, needs(replace(case, utilisation=utilisation))))
     return found

@@ -7,18 +7,17 @@ from itertools import pairwise
 
 import pytest
 
-from geo_diloco.sim.goodput.bandwidth import BandwidthCase, needs
-from geo_diloco.sim.goodput.calibration import fit_scavenging, fit_times
-from geo_diloco.sim.goodput.model import RESHAPE_S, RETURN_S, FailureModel
-from geo_diloco.sim.goodput.paper import (
-    bandwidth_pairs,
+from benchmarks.goodput.calibration import fit_scavenging, fit_times
+from benchmarks.goodput.paper import (
     differences,
     goodput_cells,
     mean_difference,
     scavenge_cells,
 )
-from geo_diloco.sim.goodput.published import CHIPS, DECOUPLED, rows
-from geo_diloco.sim.goodput.scavenging import FITTED_SCAVENGING, Scavenging, data_parallel_time, decoupled_time
+from benchmarks.goodput.scavenging import FITTED_SCAVENGING, Scavenging, data_parallel_time, decoupled_time
+from geo_diloco.sim.goodput.bandwidth import BandwidthCase, needs
+from geo_diloco.sim.goodput.model import RESHAPE_S, RETURN_S, FailureModel
+from geo_diloco.sim.goodput.published import CHIPS, DECOUPLED, bandwidth_pairs, rows
 
 
 def test_the_published_table_is_complete_and_falls_with_more_chips() -> None:

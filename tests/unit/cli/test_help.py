@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import re
 import sys
 from collections.abc import Iterator
@@ -17,10 +16,7 @@ from geo_diloco.cli import app as cli
 from geo_diloco.cli.help import EXAMPLES, SECTIONS, SHORT
 from geo_diloco.common.machine_settings import SETTINGS, flag_of
 
-FOR_MAINTAINERS = [
-    "join --pace",
-    *(f"simulate goodput {flag}" for flag in ("--calibrate", "--paper", "--scavenge")),
-]
+FOR_MAINTAINERS = ["join --pace"]
 CHILD_PROCESSES = ["bench star-learner"]
 
 
@@ -75,12 +71,6 @@ def test_a_hidden_tool_is_accepted_but_not_listed(
     assert f"\n  {name} " not in help_of(capsys, monkeypatch, *parent)
     value = ["5"] if name == "--pace" else []
     assert "Usage: " in help_of(capsys, monkeypatch, *parent, name, *value)
-
-
-def test_a_hidden_flag_takes_effect() -> None:
-    result = CliRunner().invoke(cli.app, ["simulate", "goodput", "--scavenge", "--json"])
-    assert result.exit_code == 0, result.output
-    assert json.loads(result.stdout)
 
 
 def test_no_guide_depends_on_a_hidden_tool(repository: Path) -> None:

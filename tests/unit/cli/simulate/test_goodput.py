@@ -15,8 +15,6 @@ import pytest
 
 from geo_diloco.cli import app as cli
 from geo_diloco.config import load_fault_plan
-from geo_diloco.sim.goodput.model import FailureModel, GoodputOutcome, System
-from geo_diloco.sim.goodput.published import rows
 from geo_diloco.sim.goodput.timing import time_rounds
 
 SMALL = ("--chips", "20k", "--learners", "2", "--days", "0.2", "--seeds", "2")
@@ -38,21 +36,6 @@ def parsed(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], 
     return dict(json.loads(printed(monkeypatch, capsys, *arguments, "--json")))
 
 
-@pytest.fixture
-def instant(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Every system a point above what is published."""
-    figures = {system: figure for systems, row in rows() for system, figure in zip(systems, row, strict=True)}
-
-    def fake(system: System, world: FailureModel) -> GoodputOutcome:
-        share = (figures[system] + 1) / 100
-        return GoodputOutcome(
-            system=system, goodput=share, goodput_by_seed=(share, share - 0.002), uptime=0.5,
-            interruptions_per_hour=1.0, participants=1.0, in_time=1.0,
-        )  # fmt: skip
-
-    monkeypatch.setattr("geo_diloco.sim.goodput.paper.simulate", fake)
-
-
 def test_a_table_of_systems(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
     said = parsed(monkeypatch, capsys, *SMALL, "--quorum", "2", "--step-spread", "0.01")
     assert [cell["system"] for cell in said["cells"]] == ["data-parallel", "elastic data-parallel", "decoupled M=2"]
@@ -62,41 +45,13 @@ def test_a_table_of_systems(monkeypatch: pytest.MonkeyPatch, capsys: pytest.Capt
     assert "decoupled M=2" in text and "20k" in text and "return 66 s" in text
 
 
-@pytest.mark.usefixtures("instant")
-def test_paper_is_one_object_with_cells_and_differences(
+def test_bandwidth_is_compared_with_the_paper(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    said = parsed(monkeypatch, capsys, "--paper")
-    assert len(said["cells"]) == 30
-    assert said["cells"][0] | {"goodput": 73.0, "published": 72, "difference": 1.0, "spread": 0.2} == said["cells"][0]
-    assert said["mean_abs_diff_decoupled"] == said["max_abs_diff_decoupled"] == 1.0
-    text = printed(monkeypatch, capsys, "--paper")
-    assert "89.0 / 88 / +1.0" in text and "largest spread over 5 seeds of 30 days: 0.20 points" in text
-
-
-def test_scavenging_and_bandwidth_are_compared_with_the_paper(
-    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    assert parsed(monkeypatch, capsys, "--scavenge")["max_abs_diff_decoupled"] <= 0.05
-    assert "0.62 / 0.62" in printed(monkeypatch, capsys, "--scavenge")
     said = parsed(monkeypatch, capsys, "--bandwidth", "--params", "5B", "--codec", "int4")
     assert said["lines"][0]["decoupled"] == pytest.approx(20 / 24)
     assert [pair["decoupled_gbit"] for pair in said["published"]] == [1.7, 0.84]
     assert "103 / 104 / -1%" in printed(monkeypatch, capsys, "--bandwidth")
-
-
-def test_calibration_prints_fitted_beside_shipped(
-    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    from geo_diloco.sim.goodput.calibration import Fit
-
-    fit = Fit(first=3.5, second=4.5, residuals=(1.0, -1.0))
-    monkeypatch.setattr("geo_diloco.sim.goodput.calibration.fit_times", lambda world, told: fit)
-    said = parsed(monkeypatch, capsys, "--calibrate")
-    assert (said["reshape_s"], said["return_s"], said["rms"]) == (3.5, 4.5, 1.0)
-    assert said["scavenging"]["tokens_share"] == 0.51
-    text = printed(monkeypatch, capsys, "--calibrate")
-    assert "3.5" in text and "66" in text and "square difference 1.00 points" in text
 
 
 @pytest.fixture
@@ -151,21 +106,20 @@ def test_a_simulation_too_large_for_memory_is_refused(
 @pytest.mark.parametrize(
     ("arguments", "said"),
     [
-        (("--paper", "--scavenge"), "error GD-103: --paper together with --scavenge: only one report at a time"),
-        (("--paper", "--chips", "1k"), "--paper with --chips, --learners or --mtbi-days: that report sets them itself"),
+        (("--bandwidth", "--fleet", "f"), "error GD-103: --bandwidth together with --fleet: only one report at a time"),
+        (
+            ("--fleet", "f", "--chips", "1k"),
+            "--fleet with --chips, --learners or --mtbi-days: that report sets them itself",
+        ),
         (("--chips", "many"), "--chips many: 'many' is not a number; use a list such as 150k,1.2M"),
         (("--chips", "0"), "--chips 0: wanted a number from 1 to 1e+09"),
         (("--learners", "8", "--chips", "4"), "--learners 8: more than the 4 chips of --chips"),
         (("--learners", "2", "--quorum", "3"), "--quorum 3: more than the 2 learners of --learners"),
-        (
-            ("--paper", "--quorum", "3"),
-            "--quorum 3: one row of the report has only 2 learners, so no round would close",
-        ),
         (("--learners", "2.5"), "--learners 2.5: 2.5 is not a whole number; use a list such as 150k,1.2M"),
         (("--chips", "1.0001k"), "--chips 1.0001k: 1000.1 is not a whole number"),
-        (("--scavenge", "--days", "3"), "--days with --scavenge has no effect: it is for the table or --paper or"),
+        (("--bandwidth", "--days", "3"), "--days with --bandwidth has no effect: it is for the table or --fleet or"),
         (("--bandwidth", "--seed", "3"), "--seed with --bandwidth has no effect: it is for the table or"),
-        (("--calibrate", "--return-s", "5"), "--return-s with --calibrate has no effect"),
+        (("--bandwidth", "--return-s", "5"), "--return-s with --bandwidth has no effect"),
         (("--days", "30000", "--seeds", "1000"), "use fewer days, seeds, chips or learners, larger slices"),
         (("--chips", "1B", "--learners", "1024", "--days", "36500", "--seeds", "1"), "that would take up to "),
         (("--seeds", "9" * 401), "--seeds 999"),
@@ -176,15 +130,15 @@ def test_a_simulation_too_large_for_memory_is_refused(
         (("--bandwidth", "--sites", "1"), "--sites 1: wanted a number from 2"),
         (("--from-tape", "t", "--hold-out", "0.95"), "--hold-out 0.95: wanted a number from 0 to 0.9"),
         (
-            ("--paper", "--hold-out", "0.5"),
-            "--hold-out with --paper has no effect: it is for --from-tape; leave it out",
+            ("--bandwidth", "--hold-out", "0.5"),
+            "--hold-out with --bandwidth has no effect: it is for --from-tape; leave it out",
         ),
         (
             ("--fleet", "f", "--hold-out", "0"),
             "--hold-out with --fleet has no effect: it is for --from-tape; leave it out",
         ),
         (("--from-tape", "t", "--hold-out", "nan"), "--hold-out nan: wanted a number from 0 to 0.9"),
-        (("--fleet", "f", "--quorum", "3"), "--quorum with --fleet has no effect: it is for the table or"),
+        (("--fleet", "f", "--quorum", "3"), "--quorum with --fleet has no effect: it is for the table; leave it out"),
         (
             ("--fleet", "f", "--codec", "int8"),
             "--codec with --fleet has no effect: it is for --bandwidth; leave it out",
@@ -213,27 +167,25 @@ def test_without_matplotlib_a_plot_says_what_to_install(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
     monkeypatch.setattr("geo_diloco.cli.simulate.goodput_plot.find_spec", lambda name: None)
-    assert run(monkeypatch, "--paper", "--plot", str(tmp_path / "x.png")) == 2
+    assert run(monkeypatch, *SMALL, "--plot", str(tmp_path / "x.png")) == 2
     assert "matplotlib is not installed; install it with: pip install 'geo-diloco[plot]'" in capsys.readouterr().err
     monkeypatch.setattr("geo_diloco.cli.simulate.goodput_plot.find_spec", lambda name: object())
-    assert run(monkeypatch, "--paper", "--plot", str(tmp_path / "x.gif")) == 2
+    assert run(monkeypatch, *SMALL, "--plot", str(tmp_path / "x.gif")) == 2
     assert "wanted a name that ends in .png, .svg, .pdf" in capsys.readouterr().err
     assert run(monkeypatch, "--bandwidth", "--plot", str(tmp_path / "x.png")) == 2
     assert "there is no plot for --bandwidth" in capsys.readouterr().err
-    assert run(monkeypatch, "--scavenge", "--plot", str(tmp_path / "no" / "x.png")) == 2
+    assert run(monkeypatch, *SMALL, "--plot", str(tmp_path / "no" / "x.png")) == 2
     assert "make it first" in capsys.readouterr().err
     (tmp_path / "folder.png").mkdir()
-    assert run(monkeypatch, "--scavenge", "--plot", str(tmp_path / "folder.png")) == 2
+    assert run(monkeypatch, *SMALL, "--plot", str(tmp_path / "folder.png")) == 2
     assert "Is a directory; choose another file" in capsys.readouterr().err
     assert not (tmp_path / "x.png").exists(), "only looked at"
 
 
-@pytest.mark.usefixtures("instant")
-@pytest.mark.parametrize("arguments", [("--paper",), ("--scavenge",), SMALL])
 def test_with_matplotlib_there_is_a_picture(
-    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], tmp_path: Path, arguments: tuple[str, ...]
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
-    assert run(monkeypatch, *arguments, "--plot", str(tmp_path / "x.svg")) == 0
+    assert run(monkeypatch, *SMALL, "--plot", str(tmp_path / "x.svg")) == 0
     assert "<svg" in (tmp_path / "x.svg").read_text()
 
 
@@ -270,7 +222,7 @@ def test_a_written_plan_can_be_loaded_for_training(
             "12,500,000 slices (groups of chips that fail together), but a fault plan allows at most 1,000,000; "
             "give larger --slice-chips",
         ),
-        (("--paper",), "cannot be combined with --paper; leave one of them out"),
+        (("--bandwidth",), "cannot be combined with --bandwidth; leave one of them out"),
         (("--chips", "1M", "--learners", "2", "--plot", "a.png"), "there is no plot for --write-plan"),
     ],
 )
@@ -356,7 +308,7 @@ def test_figures_that_were_not_simulated_are_marked_unknown(
 
 def test_a_table_can_be_printed_in_latin_1(repository: Path) -> None:
     said = subprocess.run(
-        [sys.executable, "-m", "geo_diloco", "simulate", "goodput", "--scavenge"],
+        [sys.executable, "-m", "geo_diloco", "simulate", "goodput", "--bandwidth"],
         env=os.environ | {"PYTHONIOENCODING": "latin-1"},
         cwd=repository,
         capture_output=True,
@@ -367,7 +319,7 @@ def test_a_table_can_be_printed_in_latin_1(repository: Path) -> None:
 
 def test_a_plot_can_be_written_through_a_dangling_symlink(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     (tmp_path / "link.svg").symlink_to(tmp_path / "picture.svg")
-    assert run(monkeypatch, "--scavenge", "--plot", str(tmp_path / "link.svg")) == 0
+    assert run(monkeypatch, *SMALL, "--plot", str(tmp_path / "link.svg")) == 0
     assert (tmp_path / "link.svg").is_symlink() and "<svg" in (tmp_path / "picture.svg").read_text()
 
 
@@ -375,5 +327,5 @@ def test_a_symlink_loop_as_plot_path_is_refused(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
     (tmp_path / "loop.svg").symlink_to(tmp_path / "loop.svg")
-    assert run(monkeypatch, "--scavenge", "--plot", str(tmp_path / "loop.svg")) == 2
+    assert run(monkeypatch, *SMALL, "--plot", str(tmp_path / "loop.svg")) == 2
     assert "Too many levels of symbolic links; choose another file" in capsys.readouterr().err

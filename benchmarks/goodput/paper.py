@@ -1,21 +1,18 @@
-"""Compare simulated figures with the paper's, for `--paper`, `--scavenge` and `--bandwidth`."""
+"""Pair simulated figures with the paper's."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from statistics import fmean
 
-from geo_diloco.sim.goodput.bandwidth import BandwidthCase, BandwidthNeeds, needs
+from benchmarks.goodput.scavenging import Scavenging, data_parallel_time, decoupled_time
 from geo_diloco.sim.goodput.model import FailureModel, GoodputOutcome
 from geo_diloco.sim.goodput.published import (
-    BANDWIDTHS,
     EXTRA,
     SCAVENGED_DATA_PARALLEL,
     SCAVENGED_DECOUPLED,
-    Bandwidth,
     rows,
 )
-from geo_diloco.sim.goodput.scavenging import Scavenging, data_parallel_time, decoupled_time
 from geo_diloco.sim.goodput.systems import simulate
 
 
@@ -80,12 +77,3 @@ def scavenge_cells(scavenging: Scavenging) -> list[ScavengeCell]:
         )
         for extra, figure in zip(EXTRA, figures, strict=True)
     ]
-
-
-def bandwidth_pairs(utilisation: float) -> list[tuple[Bandwidth, BandwidthNeeds]]:
-    """Pair each published bandwidth with our estimate for it."""
-    found = []
-    for pair in BANDWIDTHS:
-        case = BandwidthCase(params=pair.params, step_s=pair.step_s, sites=pair.sites, codec=pair.codec)
-        found.append((pair, needs(replace(case, utilisation=utilisation))))
-    return found

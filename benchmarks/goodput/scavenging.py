@@ -29,7 +29,7 @@ class Scavenging:
 
 
 FITTED_SCAVENGING = Scavenging(tokens_share=0.51, wait_steps=0.49)
-"""The constants that `simulate goodput --calibrate` fits to the paper's data-parallel row."""
+"""The constants that `calibrate` fits to the paper's data-parallel row."""
 
 
 def data_parallel_time(extra: float, scavenging: Scavenging) -> float:

@@ -12,9 +12,9 @@ from dataclasses import dataclass, replace
 
 import numpy as np
 
+from benchmarks.goodput.scavenging import Scavenging, data_parallel_time
 from geo_diloco.sim.goodput.model import FailureModel, System, Times
 from geo_diloco.sim.goodput.published import EXTRA, SCAVENGED_DATA_PARALLEL, rows
-from geo_diloco.sim.goodput.scavenging import Scavenging, data_parallel_time
 from geo_diloco.sim.goodput.systems import simulate
 
 START = (20.0, 80.0)

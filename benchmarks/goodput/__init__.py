@@ -1,0 +1,1 @@
+"""Compare the model of `simulate goodput` with the paper, and fit its constants."""
