@@ -36,7 +36,7 @@ ConfigFile = Annotated[
 ]
 Private = Annotated[bool, typer.Option("--private", help="Admit only the holders of an invite. This is the default.")]
 Yes = Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")]
-NeedlessYes = Annotated[bool, typer.Option("--yes", hidden=True, help="Accepted, although nothing is asked.")]
+NeedlessYes = Annotated[bool, typer.Option("--yes", help="Accepted, although nothing is asked.")]
 
 
 def option(name: str) -> Any:
