@@ -95,7 +95,7 @@ STEP_SECONDS_MIN = 0.05
 CHAT_EXAMPLES_SEEN = 30_000
 """A chat run takes one to three epochs, aiming at this many examples."""
 CHAT_RATE_PARAMETERS = 125e6
-CHAT_RATE_MAX = 3e-3
+CHAT_RATE_MAX = 2e-3
 """A full fine-tune on chats gets a higher rate below that size, up to this one (`benchmarks.study.chat_rate`)."""
 CHAT_LENGTH_MAX = {True: 4096, False: 1024}
 """The longest sequence length that is chosen for chats: on GPUs, and on CPUs."""

@@ -343,7 +343,7 @@ def test_a_short_run_gets_a_short_summary_with_one_step_time_and_its_total_traff
     assert lines[-2] == "  geo-diloco start run.toml" and "--relay ADDRESS" in lines[-1]
 
 
-@pytest.mark.parametrize(("parameters", "rate"), [(140_000, 3e-3), (920_000, 9e-4), (135_000_000, 2e-5)])
+@pytest.mark.parametrize(("parameters", "rate"), [(140_000, 2e-3), (920_000, 9e-4), (135_000_000, 2e-5)])
 def test_a_small_model_gets_the_rate_at_which_it_learns_chats(parameters, rate):
     base = RunManifest(model=ModelSpec(pretrained="some/model"), data=DataSpec(chat=ChatSpec()))
     assert choose_settings(base, parameters, 150_000, on_gpu=False).inner.learning_rate == rate
