@@ -71,6 +71,7 @@ nav:
       - guides/clusters.md
       - guides/networks.md
       - guides/access.md
+      - guides/threat-model.md
       - guides/tuning.md
       - guides/monitoring.md
       - guides/recovery.md
