@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 import geo_diloco
+from benchmarks.parts.commands import app as parts
 from geo_diloco.cli.app import app
 from geo_diloco.common.machine_settings import UNSUPERVISED_VARIABLE
 from geo_diloco.config import PeerConfig
@@ -24,18 +25,7 @@ from geo_diloco.tools.doctor.probes import Prober
 from tests.support.ports import free_port
 
 DHT_ONLY = Invite(run=RunId("ab" * 20), bootstraps=("/unix/none/p2p/Qm",))
-BENCHMARKS = (
-    "overhead",
-    "memory",
-    "kill",
-    "failover",
-    "quality",
-    "star",
-    "fleet f",
-    "codec",
-    "syncer",
-    "donor",
-)
+PARTS = ("overhead", "memory", "kill", "failover", "quality", "codec", "syncer", "donor")
 
 
 @pytest.fixture(autouse=True)
@@ -48,7 +38,8 @@ def _without_hivemind(monkeypatch, tmp_path):
 
 
 def call(command: str, invite: Invite = DHT_ONLY) -> None:
-    app(command.replace("INVITE", invite.to_string()).split(), standalone_mode=False)
+    program = parts if command in PARTS else app
+    program(command.replace("INVITE", invite.to_string()).split(), standalone_mode=False)
 
 
 @pytest.mark.parametrize(("is_supported", "remedy"), [(True, "pip install hivemind=="), (False, "WSL2")])
@@ -56,7 +47,7 @@ def call(command: str, invite: Invite = DHT_ONLY) -> None:
     "command",
     [
         *("bootstrap", "bootstrap --http-port 0 --join http://127.0.0.1:1", "demo"),
-        *(f"bench {name}" for name in BENCHMARKS),
+        *("bench star", "bench fleet f", *PARTS),
     ],
 )
 def test_a_command_that_needs_the_dht_refuses_before_it_writes(command, is_supported, remedy, monkeypatch, tmp_path):
