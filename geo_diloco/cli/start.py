@@ -230,7 +230,7 @@ def _origins_of(path: Path) -> list[bytes]:
     manifest = load_manifest(path)
     if "admission" in read_toml(path, ManifestError):
         return [origin_digest(manifest)]
-    # Earlier releases founded an open run from a file that does not say.
+    # A stored run may be open although its file does not say so.
     return [origin_digest(manifest), origin_digest(dataclasses.replace(manifest, admission="open"))]
 
 

@@ -45,7 +45,7 @@ def machine_of_invite(name: str) -> str:
 
 
 def on_machine(host: str, machine: str) -> str:
-    """Reduce a description to the name and the machine id, if there is one. Older releases read only the name."""
+    """Reduce a description to the name and the machine id, if there is one."""
     return f"{name_in(host)}, machine {machine[:MACHINE_CHARACTERS]}" if machine else name_in(host)
 
 
@@ -59,7 +59,7 @@ class PeerNames:
 
     @classmethod
     def of(cls, peers: Collection[NamedPeer]) -> PeerNames:
-        """A learner and a standby may share a name, because an older release does not say that they are one machine."""
+        """A learner and a standby may share a name, because a stored description may lack their machine's id."""
         ids = cls({}, {each.peer: machine for each in peers if (machine := machine_in(each.name))})
         named = {peer: (name_in(host), is_server) for peer, host, is_server in peers if name_in(host)}
         uses = Counter(use for _, use in {(ids.machine_of(peer), use) for peer, use in named.items()})

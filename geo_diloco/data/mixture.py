@@ -2,8 +2,8 @@
 
 The source with the largest weight leads: its shares and epochs are the run's. Each of its parts comes with a span of
 every other source. Those spans follow one another through the epochs, so a source repeats only after all of it is used.
-That needs the leading source's shares in order. The founder says so in its index, which every release follows; a run
-that was founded before 0.15.0 shuffles them.
+That needs the leading source's shares in order. The founder says so in its index. A stored run whose index does not
+say so shuffles them.
 
 After an amendment of the weights no source leads. Each has a `_Backlog`: what the later shares would have read of it,
 end to end. The new shares take from the backlogs at the new weights, so a change neither repeats nor skips anything.

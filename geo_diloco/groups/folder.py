@@ -18,6 +18,7 @@ from geo_diloco.common.relay_address import RELAYS_MAX, RelayAddress, parse_rela
 from geo_diloco.config import state_root
 from geo_diloco.config.peer import make_own_folder
 from geo_diloco.errors import ConfigError, RunDirError
+from geo_diloco.migrations.groups import with_copies
 from geo_diloco.runtime.storage.disk import atomic_write
 from geo_diloco.runtime.wire.group import AWAITED_MAX, GROUP_NAME, GroupInvite, MemberState, StandbyState
 from geo_diloco.runtime.wire.identity import Identity
@@ -72,7 +73,7 @@ class MemberRecord(BaseModel):
     copies: dict[str, RunCopy] = {}
     """By awaited run."""
     contacts: tuple[str, ...] = ()
-    """The owner's addresses that it knows. For an older release, which does not say, those of its likely invite."""
+    """The owner's addresses that it knows. If it has not said which, those of its likely invite."""
 
     def holds_model(self, run: str) -> bool:
         return run in self.copies and self.copies[run].is_finished
@@ -118,15 +119,8 @@ class GroupRecord(BaseModel):
 
     @model_validator(mode="before")
     @classmethod
-    def _read_standby_addresses(cls, stored: Any) -> Any:
-        """0.13.0 erased its addresses with each new run, so any trusted member may hold any awaited run."""
-        with suppress(AttributeError, LookupError, TypeError):  # the validation reports what is wrong
-            newest = stored["awaited"][-1]
-            for member in (each for each in stored["members"].values() if "copies" not in each):
-                member["copies"] = {run: {} for run in stored["awaited"] if member.get("is_trusted")}
-                if address := member.get("standby_address"):
-                    member["copies"][newest] = {"address": address}
-        return stored
+    def _migrate(cls, stored: Any) -> Any:
+        return with_copies(stored)
 
     def holders(self, run: str) -> dict[str, MemberRecord]:
         """Return the trusted members that have a copy of the run."""

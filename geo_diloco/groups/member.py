@@ -167,12 +167,6 @@ class GroupMember:
     def _is_in_run(self) -> bool:
         return self._announced is not None and self._announced.stage in _HAS_RUN and not self._is_done
 
-    @property
-    def _keeps_run(self) -> bool:
-        """Whether a standby's state is here of this member's run, or of the one that it is about to turn to."""
-        announced_run = self._announced.run if self._announced else ""
-        return any(self._membership.is_kept(run) for run in (self._run, announced_run))
-
     def report(self) -> dict[str, Any]:
         """Return the fields of `CheckIn` that change."""
         state, detail = self._state()
@@ -181,7 +175,7 @@ class GroupMember:
             "detail": detail[:DETAIL_CHARACTERS_MAX],
             "run": self._run,
             "has_seen_end": self._has_seen_end,
-            "standby": self._standby.state(keeps_run=self._keeps_run),
+            "standby": self._standby.state(),
             "standby_obstacle": self._standby.obstacle,
             "kept": self._kept,
         }

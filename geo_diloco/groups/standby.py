@@ -104,10 +104,10 @@ class MemberStandby:
         """Why it can't or won't stand by, in words that follow the member's name."""
         return self.refusal or self._obstacle
 
-    def state(self, *, keeps_run: bool) -> StandbyState:
+    def state(self) -> StandbyState:
         process = self._process
-        if self.obstacle:  # an owner with 0.13.0 gives up the work of a standby that has failed
-            return StandbyState.NONE if keeps_run else StandbyState.FAILED
+        if self.obstacle:
+            return StandbyState.FAILED
         if process is None or not process.run:
             return StandbyState.NONE
         if not process.is_ready or process.is_leaving:

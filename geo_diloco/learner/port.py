@@ -148,6 +148,14 @@ class NodePort(Protocol):
     def is_saving(self) -> bool:
         """Whether a checkpoint is still being written."""
 
+    @property
+    def wants_save(self) -> bool:
+        """Whether the node asks for a checkpoint now."""
+
+    @property
+    def schedule(self) -> RunSchedule:
+        """The settings that are in force."""
+
     evaluation_request: EvaluationRequest | None
     audit: AuditJob | None
     """The learner resets this to None when it takes the job."""

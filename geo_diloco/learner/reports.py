@@ -36,6 +36,7 @@ class Reporter:
 
     is_over = False
     is_saving = False
+    wants_save = False
     token_limit: int | None = None
     evaluation_request: EvaluationRequest | None = None
     audit: AuditJob | None = None

@@ -41,7 +41,6 @@ from geo_diloco.learner.port import (
     NodePort,
     Order,
     ResetOrder,
-    RunSchedule,
     SampleOrder,
 )
 from geo_diloco.learner.replica import Replica
@@ -467,7 +466,7 @@ class Learner:
     @property
     def _token_limit(self) -> int | None:
         """The value of `num_tokens` at which the syncer expects the run's budget to be trained."""
-        return getattr(self._port, "token_limit", None)  # a script's own port may predate limits
+        return self._port.token_limit
 
     @property
     def progress(self) -> float:
@@ -814,7 +813,7 @@ class Learner:
     def _save_if_due(self, now: float, every: float) -> float:
         """Return the seconds that it took."""
         is_due = every > 0 and now - self._saved_at >= max(every, self._save_interval_s)
-        is_due |= getattr(self._port, "wants_save", False)  # only a real node has a disk
+        is_due |= self._port.wants_save
         if not is_due or self.finished or self._port.is_saving:
             return 0.0
         write_s = self._port.estimate_save_s(self._state_bytes()) if self._writes_shards else None
@@ -826,7 +825,7 @@ class Learner:
         return pause_s
 
     def _rate_factor(self) -> float:
-        inner, amended = self._setup.manifest.inner, getattr(self._port, "schedule", RunSchedule())
+        inner, amended = self._setup.manifest.inner, self._port.schedule
         budget = self._setup.manifest.stop.tokens if amended.stop_tokens is None else amended.stop_tokens
         if amended.extensions != self._extensions:
             self._extensions, self._warm_from = amended.extensions, self.num_steps
@@ -846,7 +845,7 @@ class Learner:
         self._sizer = sizer
 
     def _set_planned_options(self) -> None:
-        planned = getattr(self._port, "schedule", RunSchedule())
+        planned = self._port.schedule
         if planned.beta1 is not None and planned.beta1 != self._beta1:
             self.state.replace_beta1(self._beta1, planned.beta1)
             self._beta1 = planned.beta1

@@ -308,7 +308,7 @@ class DataSpec:
     rows: tuple[RowSpec, ...] = field(default=(), metadata=OPTIONAL)
     """How the rows of tables are read. A file follows the first description that fits it.
 
-    Without any, `start` guesses. It stores guessed ones in an asset, so that older peers can still join.
+    Without any, `start` guesses. It stores guessed ones in an asset.
     """
     bos: bool | None = field(default=None, metadata=OPTIONAL)
     """Begin each document and sequence of plain text with the BOS token.
@@ -556,9 +556,9 @@ class AdaptiveSpec:
 
 
 BUDGET_ASSET = "plan/adaptive-budget"
-"""Marks a founded run whose budget adapts. Releases before 0.13.0 could not parse a key that says so."""
+"""Marks a founded run whose budget adapts."""
 USUAL_FLEET_ASSET = "plan/usual-fleet"
-"""Marks a founded run from scratch that plans for its usual fleet. One that 0.14.0 founded keeps its rules."""
+"""Marks a founded run from scratch that plans for its usual fleet. A stored one without it keeps its rules."""
 
 ADAPTIVE_SECTIONS: dict[str, str] = {
     each.name: each.metadata["section"] for each in dataclasses.fields(AdaptiveSpec) if each.metadata["section"]

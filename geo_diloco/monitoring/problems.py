@@ -130,8 +130,7 @@ def is_election_overdue(status: RunStatus) -> bool:
     """
     if _has_relay_just_returned(status):
         return False
-    activity = status.activity  # earlier releases report only the idle time
-    return (activity.idle_s if activity.no_syncer_s is None else activity.no_syncer_s) >= PATIENCE_S
+    return (status.activity.no_syncer_s or 0.0) >= PATIENCE_S
 
 
 def _has_relay_just_returned(status: RunStatus) -> bool:

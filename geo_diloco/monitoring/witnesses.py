@@ -35,7 +35,7 @@ def witness_text(status: RunStatus, samples: SamplesInfo) -> str:
 
 
 def _final_witnesses(status: RunStatus, samples: SamplesInfo) -> Witnesses:
-    """A syncer before 0.14.0 recorded only the learners that measured the loss."""
+    """A stored status may name only the learners that measured the loss."""
     final = samples.witnesses_at(status.commits or 0)
     return final.model_copy(update={"loss": status.heldout_measured_by or final.loss})
 

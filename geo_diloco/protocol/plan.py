@@ -51,7 +51,7 @@ class FleetPlan:
     own_batches: tuple[OwnBatch, ...]
     """A plan with `step_samples` in tokens lists each of these learners twice: in sequences, and then in tokens.
 
-    Releases before 0.13.0 read only the first. A learner whose step is 0 rests.
+    Stored chains have this form. A learner whose step is 0 rests.
     """
     learning_rate: float
     betas: tuple[float, float]
@@ -159,7 +159,8 @@ def planned_step_tokens(rules: RunRules, plan: FleetPlan | None, peer: PeerId) -
 def planned_weight_decay(rules: RunRules) -> float | None:
     """Return the weight decay for the rules in force, or None for the manifest's.
 
-    The outer step lengthens the decay along with the rest of a delta. A run that 0.14.0 founded undoes that.
+    The outer step lengthens the decay along with the rest of a delta. A run from scratch that does not plan for its
+    usual fleet undoes that.
     """
     undoes_outer_step = rules.is_from_scratch and not rules.plans_for_usual_fleet
     return rules.inner.weight_decay * (1 - rules.outer.mu) if undoes_outer_step else None

@@ -30,7 +30,7 @@ _ALWAYS_COMPARED = (
     *("messages_field", "prompt_field", "answer_field", "chat_template", "train_on", "keep_rows", "ignore_field"),
     *("each", "best", "answer_if", "system", "prompt", "answer", "text", "test_data"),
 )
-"""The options of 0.12.0's `finetune`. Others count only if they are given, so that its commands still resume."""
+"""The options that every stored fingerprint covers. Others count only if they are given, so that those still match."""
 
 
 @dataclass(frozen=True)

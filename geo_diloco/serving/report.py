@@ -48,7 +48,7 @@ def adopt_report(folder: RunDir, own: RunStatus, syncers: RunStatus, log: EventL
 
 
 def _with_final_witnesses(syncers: RunStatus, samples: SamplesInfo) -> SamplesInfo:
-    """A syncer before 0.14.0 does not record that it measured by itself."""
+    """A stored status may not record that the syncer measured by itself."""
     if samples.last_witnesses is not None or syncers.heldout_measured_by:
         return samples
     commit = syncers.commits or 0

@@ -110,7 +110,7 @@ def read_tape(path: Path) -> Iterator[TapeBoot]:
 
 
 def predates_rotation(path: Path) -> bool:
-    """Return whether the tape was begun by a release that never deleted history (tape version 3)."""
+    """Return whether the tape was begun in tape version 3, whose folders keep their whole history."""
     with suppress(FileNotFoundError), closed_segments(path).get(1, path).open("rb") as file:
         return (parse_line(file.readline(LINE_BYTES_MAX)) or {}).get("version") == 3
     return False

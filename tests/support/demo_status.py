@@ -27,6 +27,7 @@ STATUS: dict[str, Any] = {
             "loss": 3.5,
             "step_time_ms": 61.2,
             "doing": "training",
+            "doing_code": "training",
         },
         {"peer": "c" * 64, "host": "here", "connected": False, "step": 7, "tokens": 7168, "loss": None},
     ],

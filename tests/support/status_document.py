@@ -31,6 +31,7 @@ STATUS: dict[str, Any] = {
             "loss": None,
             "step_time_ms": 1.0,
             "doing": "training",
+            "doing_code": "training",
         }
     ],
     "rounds": [
@@ -45,7 +46,7 @@ STATUS: dict[str, Any] = {
             "reason": "all expected delivered",
         }
     ],
-    "waiting": [{"fragment": 1, "reason": "quorum: 0 of 1"}],
+    "waiting": [{"fragment": 1, "reason": "quorum: 0 of 1", "reason_code": "below_quorum"}],
     "bytes_in": 10,
     "bytes_out": 20,
     "bytes_per_param_up": 0.4,

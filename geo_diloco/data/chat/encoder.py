@@ -161,7 +161,7 @@ class ChatEncoder(Encoder):
             for message in parsed["messages"]:
                 for key in message.keys() & {"content", "reasoning_content"}:
                     message[key] = self._frame.sub(lambda found: found[0][0] + _BREAK + found[0][1:], message[key])
-        except ValueError, KeyError, TypeError, AttributeError, RecursionError:  # the renderer skips and counts it
+        except (ValueError, KeyError, TypeError, AttributeError, RecursionError):  # the renderer skips and counts it
             return conversation
         return json.dumps(parsed).encode()
 

@@ -34,7 +34,7 @@ EMPTY_BLOCK_IN_PROMPT = (
 )
 """The first line of a run's template, if an empty block of reasoning is not trained.
 
-Older peers would refuse a new field in the manifest. They run this line, and so take the block for the answer's header.
+Stored runs have this setting only in their template, which their manifest pins.
 """
 
 Message = dict[str, Any]

@@ -11,8 +11,8 @@ from geo_diloco.data.sources.files import DataFile, Notes
 from geo_diloco.data.sources.streams import Opener
 from geo_diloco.manifest import DataSpec
 
-Released = Literal["0.1", "0.3", "0.6"]
-"""The first release with the rules that a stored run follows, if it states no description of its rows."""
+Released = Literal["legacy", "lenient", "accounting"]
+"""The frozen rules that a stored run follows if it states no description of its rows, oldest first."""
 READING_REVISION = 2
 """The version of the rules that turn files into tokens. A run keeps its own.
 
@@ -75,10 +75,10 @@ class Context:
 
     @property
     def legacy(self) -> bool:
-        """Whether files and columns are chosen as releases before 0.3.0 did."""
-        return self.released == "0.1"
+        """Whether files and columns are chosen by the oldest rules, those of a run without a corpus summary."""
+        return self.released == "legacy"
 
     @property
     def accounts(self) -> bool:
-        """Whether the released code uses, names or refuses every field of a row, as it did from 0.6.0 on."""
-        return self.released == "0.6"
+        """Whether the released code uses, names or refuses every field of a row."""
+        return self.released == "accounting"

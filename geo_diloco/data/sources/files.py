@@ -16,7 +16,7 @@ from geo_diloco.manifest import RowSpec
 RECORD_BYTES_MAX = 128 << 20
 SEEK_POINTS_MAX = 1024
 AT_WORDS = "<words>"
-"""The `field` of a text file that is cut between words. Earlier releases would refuse a key of its own."""
+"""The `field` of a text file that is cut between words. Stored file lists have this form."""
 
 Format = Literal["text", "jsonl", "json", "csv", "parquet", "arrow", "mds", "tokens", "masked", "whatsapp"]
 Compression = Literal["gzip", "zstd", "bz2", "xz"]
@@ -42,12 +42,12 @@ _Encoding = Annotated[str, Field(max_length=40), AfterValidator(check_encoding)]
 
 
 def _is_unset(value: object) -> bool:
-    """Return whether to omit a field when storing. Earlier releases refuse a file list with unknown keys."""
+    """Return whether to omit a field when storing. A stored file list must keep its digest."""
     return value is None
 
 
 class Columns(BaseModel):
-    """How releases up to 0.6.0 read a row: paths to nested or listed text, to messages, or to a prompt and answer."""
+    """How a run without a `RowSpec` reads a row: paths to text, to messages, or to a prompt and answer."""
 
     model_config = ConfigDict(frozen=True, extra="forbid")
 
@@ -139,7 +139,7 @@ class DataFile(BaseModel):
     compression: Compression | None = None
     encoding: _Encoding = "utf-8"
     fallback: _Encoding | None = None
-    """Where `encoding` fails, runs from before 0.16.0 may have recorded another. With "utf-8", bytes become U+FFFD."""
+    """Where `encoding` fails, a stored file list may name another. With "utf-8", bytes become U+FFFD."""
     field: str = "text"
     """Column or key that holds the text, unless `reading` or `columns` is set. A text file may have `AT_WORDS`."""
     reading: RowReading | None = Field(default=None, exclude_if=_is_unset)

@@ -64,7 +64,7 @@ class BackupRecord(BaseModel):
     entries: tuple[Signed, ...]
     """The snapshot's entry, followed by `finished` if the run has ended."""
     credential: str = ""
-    """The writer's credential, which shows whether its invite is still valid. Version 0.1.0 wrote none."""
+    """The writer's credential, which shows whether its invite is still valid. A stored record may have none."""
     former: tuple[Signed, ...] = ()
     """The pages of the base's former contributors."""
     people: str = ""

@@ -48,7 +48,7 @@ class PeerState:
     share: float = 0.0
     unit: str = "tokens"
     person: str = ""
-    """The id under which the work is credited. Empty until a syncer has said so, which none before 0.15.0 does."""
+    """The id under which the work is credited. Empty until a syncer has said so."""
     name: str = ""
     person_tokens: int = 0
     """Merged from all of that person's machines."""

@@ -1,4 +1,4 @@
-"""The asset that says how large a run's corpus is. Runs founded before 0.3.0 have none."""
+"""The asset that says how large a run's corpus is. A stored run may have none."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class CorpusSummary(BaseModel):
     repeated_answers: Annotated[float, Field(ge=0, le=1)] = 0.0
     """The share of the measured conversations whose last answer a training row has too."""
     file_digests: list[str] = []
-    """The `files_digest` of each source, or "" for one that is remote. Earlier releases wrote fewer, or none."""
+    """The `files_digest` of each source, or "" for one that is remote. A stored summary may have fewer."""
     leads_in_order: bool = False
     """Whether the shares of a mixture's leading source are not shuffled, even if a learner's own data replaces it."""
     reading_revision: int = 0

@@ -60,7 +60,7 @@ class _Ranking:
 class CreditBook:
     """Follows a ledger by its differences, and ranks the people when a reader asks.
 
-    A machine that nobody has claimed, as that of an older release, is a person of its own.
+    A machine that nobody has claimed is a person of its own.
     """
 
     def __init__(self, folder: Path, manifest: RunManifest) -> None:

@@ -1,4 +1,4 @@
-"""The asset that says how a chat run's model is asked. Runs founded before 0.13.0 have none."""
+"""The asset that says how a chat run's model is asked. A stored run may have none."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""The asset with the guessed descriptions of a run's rows. Runs founded before 0.9.0 have none.
+"""The asset with the guessed descriptions of a run's rows. A stored run may have none.
 
-They stand outside the signed settings, which older peers could not parse. The manifest pins them by their digest.
+They stand outside the signed settings. The manifest pins them by their digest.
 """
 
 from __future__ import annotations

@@ -64,7 +64,7 @@ def read_vote_record(path: Path) -> VoteRecord | None:
     try:
         if len(text) > RECORD_BYTES_MAX:
             raise TapeError("too long")
-        if digest and digest != _checksum(fields):  # earlier releases wrote none
+        if digest and digest != _checksum(fields):  # a stored record may have none
             raise TapeError("checksum mismatch")
         record = build(VoteRecord, json.loads(fields), path.name)
     except (ValueError, RecursionError, TapeError) as exc:

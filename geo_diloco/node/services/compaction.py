@@ -34,7 +34,7 @@ BASE_AGE_S = 5.0
 
 
 def archive_inherited_chain(run_dir: RunDir) -> None:
-    """Copy the chain of a folder that an older release began, once, so that upgrading deletes none of its entries."""
+    """Copy the chain of a folder whose tape does not rotate, once, because its owner expects every entry to stay."""
     archive = run_dir.chain.with_stem("chain-archive")
     if archive.exists() or not predates_rotation(run_dir.tape):
         return

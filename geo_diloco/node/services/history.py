@@ -81,7 +81,7 @@ class RunHistory:
                     self.adopt(syncers)
 
     def adopt(self, status: RunStatus) -> None:
-        """Take over the history in a status. One from an earlier release lacks some of it."""
+        """Take over the history in a status. A stored one may lack some of it."""
         if status.training:
             self._training = status.training[-ROWS_MAX:]
         if sites := status.sites[:SITES_MAX]:

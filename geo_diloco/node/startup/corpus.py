@@ -373,8 +373,8 @@ def _has_token_files(manifest: RunManifest, folder: RunDir, part: int) -> bool:
 def _released_rules(manifest: RunManifest) -> Released:
     chat = manifest.data.chat
     if chat is None:
-        return "0.3" if has_summary(manifest) else "0.1"
-    return "0.6" if chat.revision else "0.3"
+        return "lenient" if has_summary(manifest) else "legacy"
+    return "accounting" if chat.revision else "lenient"
 
 
 def check_served_corpus(

@@ -1,4 +1,4 @@
-"""The frozen rules of runs that earlier releases founded, so that they keep their plans after an upgrade."""
+"""The frozen rules of stored runs whose manifests lack today's settings, so that they keep their plans."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ RATE_CHANGE_MIN = 1.15
 
 
 class ReleasedRun(RunKind):
-    """A manifest without `adaptive.mu`: a fine-tune from before 0.13.0, or a run from scratch from before 0.14.0.
+    """A stored fine-tune or run from scratch whose manifest has no `adaptive.mu`.
 
     Without any adaptive setting but the interval and the codecs, the plan has the manifest's step and rates.
     """
@@ -73,7 +73,7 @@ class ReleasedRun(RunKind):
     def _has_fleet_rates(self, learners: float) -> bool:
         """Return whether the rates follow the number of learners.
 
-        A long fine-tune of 0.6.0, whose codecs do not adapt, trains at one learner's rates.
+        A long fine-tune whose codecs do not adapt trains at one learner's rates.
         """
         adapts_codec = bool(self.adaptive.codec_up or self.adaptive.codec_down)
         return self.is_short(learners) or (self.is_shared(learners) and adapts_codec)
@@ -94,7 +94,7 @@ def _gain_factor(learners: float, *, is_mean: bool) -> float:
 
 
 class ReleasedPretraining(Pretraining):
-    """A run from scratch that 0.14.0 founded. It plans for the learners that are present, and stays dense."""
+    """A run from scratch without `USUAL_FLEET_ASSET`. It plans for the learners that are present, and stays dense."""
 
     costs = Costs(merge=3.5, power=0.5, sparse=SparseCosts(up=3.5, down=3.5, both=4.0))
     sparse_costs = costs.sparse

@@ -26,7 +26,7 @@ class Worth(NamedTuple):
 
 
 def worth_of(rules: RunRules, plan: FleetPlan, size: FleetSize, *, learners: float, num_elements: int) -> Worth:
-    """The newest model of the costs also judges the runs of earlier releases."""
+    """The newest model of the costs also judges stored runs that plan by frozen rules."""
     rules = Pretraining(rules).budgeted_rules(num_elements)
     shape = Pretraining(rules).shape(plan, size)
     return Worth(learners / shape.token_factor, _unmeasured(rules, shape, num_elements))

@@ -77,7 +77,7 @@ def ledger_from(base: ChainBase, *, gain_max: float, only: PeerId | None) -> Led
         ledger.contributors = {each.peer: each for each in base.contributors}
         ledger.former = FormerContributors.from_text(base.former)
         size = max(1, sum(ledger.num_elements))
-        for row in base.contributors:  # an older release's base has only these rounded totals
+        for row in base.contributors:  # a stored base may have only these rounded totals
             ledger.exact[row.peer] = ledger.former.pop(row.peer) or ExactWork(row.peer, row.tokens * size, row.rounds)
         ledger.standings = StandingTable(base.standings)
     return ledger

@@ -29,7 +29,7 @@ _TERMS = struct.Struct(">BII")
 """The binary layout of a grant's role, token generation and expiry."""
 INVITE_MACHINES_MAX = 9999
 _LIMITED_NAME = re.compile(r"(.*) \[machines: ([1-9][0-9]{0,3})\]")
-"""A limit on machines is encoded as the end of the name, so that learners before 0.15.0 can use the invite."""
+"""A limit on machines is encoded as the end of the name, which the invite's signature covers."""
 _KEY_BYTES, _SIGNATURE_BYTES = 32, 64
 
 

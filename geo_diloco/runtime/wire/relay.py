@@ -71,7 +71,7 @@ class Register(_RelayMessage):
     proof: Annotated[str, Field(pattern=r"^[0-9a-f]{64}$")]
     signature: Annotated[str, Field(pattern=r"^[0-9a-f]{128}$")]
     fills_cache: bool = False
-    """Whether the server understands `Wanted`. Version 0.6.0 does not."""
+    """Whether the server answers `Wanted`. A relay serves runs of any wire version."""
 
     @classmethod
     def create(

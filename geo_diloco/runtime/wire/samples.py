@@ -40,7 +40,7 @@ class SampledAnswers(_SampleModel):
 class ExactScore(_SampleModel):
     """How many held-out answers the model of one commit gives exactly."""
 
-    commit: int  # not `commits`, so that a syncer of 0.12.0 does not take it for answers
+    commit: int
     right: Annotated[int, Field(ge=0)]
     rows: Annotated[int, Field(ge=1, le=1 << 32)]  # one for each trained turn
     calls: Annotated[int, Field(ge=0)] = 0  # how many of those are tool calls

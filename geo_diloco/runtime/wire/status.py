@@ -97,7 +97,7 @@ class KeptInfo(_StatusModel):
     count: int = 0
     size: int = 0
     limit: int = 0  # the most bytes that they may take
-    room: int | None = None  # how many more fit; None before 0.16.0
+    room: int | None = None  # how many more fit, if that is known
     refused: int = 0  # the last mark, in tokens, for which there was no room
     short_servers: list[str] = []  # on the syncer: the servers that can't keep all that the owner has asked for
     list_digest: str = ""  # of the blob that lists them
@@ -153,7 +153,7 @@ class LearnerInfo(_StatusModel):
     first_heldout: float | None = None
     learning_rate: float | None = None
     gradient_norm: float | None = None  # before clipping
-    idle_s: float | None = None  # since it last connected or reported a step; None before 0.14.0
+    idle_s: float | None = None  # since it last connected or reported a step, if that is known
     has_left: bool = False  # it said goodbye
     is_volunteer: bool = False  # it may come and go
     person: str = ""  # the id under which its work is credited
@@ -167,12 +167,11 @@ class LearnerInfo(_StatusModel):
     @property
     def state(self) -> str:
         """The code of what it is doing, where uploading and waiting at the limit count as training."""
-        code = self.doing_code or self.doing.partition(",")[0]  # versions before 0.4.0 send only their fixed words
-        return Why.TRAINING.name if code in (Why.UPLOADING.name, Why.AT_LIMIT.name) else code
+        return Why.TRAINING.name if self.doing_code in (Why.UPLOADING.name, Why.AT_LIMIT.name) else self.doing_code
 
     @property
     def is_uploading(self) -> bool:
-        return self.doing_code == Why.UPLOADING.name if self.doing_code else "uploading" in self.doing
+        return self.doing_code == Why.UPLOADING.name
 
 
 class ContributorInfo(_StatusModel):
@@ -299,8 +298,6 @@ class WaitInfo(_StatusModel):
 
     @property
     def is_below_quorum(self) -> bool:
-        if not self.reason_code:  # a version before 0.4.0
-            return self.reason.startswith("quorum")
         return self.reason_code in (Why.BELOW_QUORUM.name, Why.BELOW_QUORUM_REJECTED.name)
 
 
@@ -555,7 +552,7 @@ class RunStatus(_StatusModel):
     limits: LimitInfo = Field(default_factory=LimitInfo)
     transfers: list[TransferInfo] = []
     loss_warning: str = ""  # set while the held-out loss is far above its best, or not finite
-    loss_problem: str = ""  # `loss_warning` without its remedy; empty before 0.4.0
+    loss_problem: str = ""  # `loss_warning` without its remedy
     kept: KeptInfo | None = None  # the snapshots that this server keeps for good
     loss_files: str = ""  # with `loss_warning`: names the files that were read just before the rise
     rollback: int = 0  # the entry at which the last complete rollback began
@@ -576,7 +573,7 @@ class RunStatus(_StatusModel):
     damage: DamageInfo | None = None
     disk_full: str = ""  # why the disk takes no more data
     connected: bool | None = None  # whether this peer is the syncer or connected to it
-    version: str = ""  # of this peer's software; empty before 0.2.0
+    version: str = ""  # of this peer's software
     refused: list[RefusedInfo] = []  # within the last hour
     older_peers: list[dict[str, str | bool]] | None = None  # always empty
     # Set only by a learner or follower, about itself:

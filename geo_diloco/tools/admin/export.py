@@ -318,8 +318,8 @@ def _report_description(description: Description, manifest: RunManifest, log: Ev
     """Say what a script run's description means for its export, and return whether that is a merged model."""
     if manifest.model.architecture is not None and not description:
         text = (
-            "this peer knows nothing that a script has set in the config or tokenizer, so those are the base's; if a "
-            "learner ran 0.12.0 or newer, export its folder instead"
+            "this peer knows nothing that a script has set in the config or tokenizer, so those are the base's; to "
+            "keep the script's, export a learner's folder instead"
         )
         log.note("description", text)
     if merge or not needs_full_model(description, manifest.model):

@@ -200,7 +200,7 @@ class _Restorer:
         )
 
     def _complete_models_first(self, backups: dict[str, VerifiedBackup]) -> dict[str, VerifiedBackup]:
-        """Order the backups so that partly rolled-back models, which version 0.1.0 saved too, come last."""
+        """Order the backups so that partly rolled-back models, which a stored backup may hold, come last."""
         ordered = dict(sorted(backups.items(), key=lambda each: is_partly_restored(each[1].snapshot.heads)))
         if (newest := next(iter(backups))) != next(iter(ordered)):
             self._warn(f"skipping {newest}, which was made during a rollback")

@@ -71,7 +71,7 @@ def last_known(folder: RunDir) -> Observation:
 
 
 def folder_archive(folder: RunDir) -> SnapshotArchive:
-    """Open the folder's archive with all rollbacks on its chain. Peers before 0.6.0 do not list them there."""
+    """Open the folder's archive with all rollbacks on its chain. A stored archive may not list them."""
     archive = SnapshotArchive(folder.snapshots)
     if records := archive.records():
         with suppress(RunDirError, OSError):  # snapshots stay usable beside a damaged chain

@@ -183,7 +183,7 @@ def _run_of(facts: dict[str, Any]) -> tuple[RunManifest, RunDir] | None:
 
 
 def _prompting_of(name: str) -> Prompting:
-    """Return how an export was asked in training. For one from before 0.13.0, only its run knows."""
+    """Return how an export was asked in training. If its facts do not say, only its run knows."""
     facts = _facts_of(name)
     if "prompting" not in facts and (run := _run_of(facts)) is not None:
         return read_prompting(run[0], run[1].assets)

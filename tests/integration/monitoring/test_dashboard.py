@@ -143,6 +143,7 @@ def large_status() -> RunStatus:
     """A generated status of 1,000 learners after 100,000 commits, with every history at its limit."""
     learners = [
         {"peer": f"{n:08x}" * 8, "host": f"node-{n}", "connected": True, "doing": "training", "rounds": 99 * n}
+        | {"doing_code": "training"}
         | {"tokens_merged": n * 10**6, "tokens_per_s": 2000.0 - n, "loss": 2.5, "upload_bytes_per_s": 10**4 * n}
         for n in range(1, 1001)
     ]

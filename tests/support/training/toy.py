@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from geo_diloco.learner.checkpoint.store import copy_state
-from geo_diloco.learner.port import Order, SampleOrder
+from geo_diloco.learner.port import Order, RunSchedule, SampleOrder
 from geo_diloco.manifest import InnerSpec, RunManifest, StopSpec, SyncSpec
 from geo_diloco.models.builder import model_factory
 from geo_diloco.numerics.fragments import Layout, gather, layout_from_module, named_trainable
@@ -61,6 +61,9 @@ class ScriptedPort:
 
     evaluation_request = None
     audit = None
+    token_limit = None
+    wants_save = False
+    schedule = RunSchedule()
 
     def __init__(self, resume: tuple[int, int] = (0, 0)) -> None:
         self.progress = 0.0

@@ -288,7 +288,7 @@ def test_the_holder_of_a_result_keeps_trying_to_serve_it(start, lose_owner, monk
         clock.now += 1
         bench.member.act()
         assert len(bench.standbys) == attempts + 1
-        assert standby_of(bench) == StandbyState.NONE
+        assert standby_of(bench) == StandbyState.FAILED
         assert "it keeps trying" in obstacle_of(bench)
         bench.act()
     assert bench.member.report()["kept"] == {RUN: True}
@@ -317,7 +317,7 @@ def test_a_member_that_declines_keeps_its_result_and_is_waited_for(start, lose_o
     bench.learners[-1].leave = lambda: None  # it is slow to leave, so the member has not turned to the result yet
     bench.tell(GroupStage.FINISHED, **TRUSTED)
     assert not bench.standbys
-    assert standby_of(bench) == StandbyState.NONE
+    assert standby_of(bench) == StandbyState.FAILED
     assert "declines" in obstacle_of(bench)
     assert bench.member.report()["kept"] == {RUN: True}
 

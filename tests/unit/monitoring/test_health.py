@@ -20,7 +20,8 @@ ALONE = [seat(A), seat(B, here=False), seat(C, here=False)]
 
 
 def learner(doing="training", **fields):
-    return {"learners": [{"peer": B, "connected": doing != "away", "doing": doing, "step_time_ms": 100.0} | fields]}
+    facts = {"doing": doing, "doing_code": Why.UPLOADING.name if "uploading" in doing else doing}
+    return {"learners": [{"peer": B, "connected": doing != "away", **facts, "step_time_ms": 100.0} | fields]}
 
 
 def beside(doing, others=1, **fields):
@@ -41,9 +42,10 @@ def overloaded(code):
 
 
 def waited(seconds, reason="quorum: 0 of 1 fresh, 1 live"):
+    code = Why.BELOW_QUORUM.name if reason.startswith("quorum") else reason
     return {
-        "activity": {"idle_s": seconds, "commit_age_s": seconds},
-        "waiting": [{"reason": reason, "open_ms": seconds * 1000}],
+        "activity": {"idle_s": seconds, "commit_age_s": seconds, "no_syncer_s": seconds},
+        "waiting": [{"reason": reason, "reason_code": code, "open_ms": seconds * 1000}],
     }
 
 

@@ -30,7 +30,7 @@ def test_names_stay_text(name):
 
 def test_a_silent_learner_is_not_counted_and_has_no_old_values():
     values = {"loss": 2.0, "tokens_per_s": 5.0, "learning_rate": 0.1, "gradient_norm": 0.5}
-    text = exposition(values | {"host": "south"}, values | {"host": "north", "doing": "silent", "idle_s": 390.0})
+    text = exposition(values | {"host": "south"}, values | {"host": "north", "doing_code": "silent", "idle_s": 390.0})
 
     def by_name(metric):
         return {each.labels["name"]: each.value for each in samples(text, f"learner_{metric}")}
@@ -43,7 +43,7 @@ def test_a_silent_learner_is_not_counted_and_has_no_old_values():
 
 
 def test_a_silent_volunteer_raises_no_alert():
-    text = exposition({"doing": "silent", "idle_s": 390.0, "is_volunteer": True})
+    text = exposition({"doing_code": "silent", "idle_s": 390.0, "is_volunteer": True})
     assert [each.value for each in samples(text, "learner_silent_seconds")] == [0]
     assert samples(text, "learners")[0].value == 0
 

@@ -211,7 +211,7 @@ def test_a_run_without_an_end_gets_timed_lines_with_its_tokens_and_new_changes(m
     monkeypatch.setattr("geo_diloco.cli.run_view.LINE_EVERY_S", 0)
     monkeypatch.setattr("time.strftime", lambda _: "NOW")
     learners = [LearnerInfo(connected=True, tokens_per_s=4500.0, loss=1.5)]
-    learners.append(LearnerInfo(connected=True, doing="silent", tokens_per_s=9.0, loss=9.0))
+    learners.append(LearnerInfo(connected=True, doing_code="silent", tokens_per_s=9.0, loss=9.0))
     earlier = ChangeInfo(seq=3, kind="amendment", settings="quorum=1")
     later = [ChangeInfo(seq=8, tokens=10**9, kind="rollback"), ChangeInfo(seq=9, tokens=10**9, settings="eta=0.5")]
     view = RunView(counts_tokens=True)

@@ -21,7 +21,7 @@ _CELL = 1024
 
 
 def probe(context: Context, file: DataFile) -> DataFile:
-    """Without served chunks, learners check their digests, so earlier releases must cut at the same places."""
+    """Without served chunks, learners check their digests, so the cuts of a stored run must stay in place."""
     spec = context.spec
     may_cut_anew = context.is_revised and (spec.serve or spec.own is not None)
     return file.replace(field=AT_WORDS) if may_cut_anew and spec.tokenizer != "bytes" else file

@@ -73,7 +73,7 @@ def fitted(described: RowSpec, context: Context, file: DataFile, rows: list[Any]
 
 
 def pause_of(described: RowSpec, messages: list[dict[str, Any]], *, has_threads: bool) -> int | None:
-    """Return the pause that ends a conversation, or None if nothing cuts this log, which older peers can then read."""
+    """Return the pause that ends a conversation, or None if nothing cuts this log."""
     fields = fields_among(_names(messages))
     if not (fields.times or fields.ids or fields.kinds):
         return None

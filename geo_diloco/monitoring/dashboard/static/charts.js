@@ -119,7 +119,7 @@ function timeAxis(seconds, origin) {
 
 function showLoss(status) {
   const { curve, heldout, rollback, learners, tokens_total: total, is_language_model: isText } = status;
-  // Peers of earlier releases report the loss by chain entry only.
+  // A status without a curve has the loss by chain entry only.
   const points = curve.length ? curve.map((row) => row.slice(2)) : heldout;
   const bySite = learners.some((each) => each.heldout != null);
   const none = bySite ? "Each site measures its own; see the learners below." : "No held-out loss has been measured.";

@@ -145,7 +145,7 @@ BAD_IF_ODD = {
 
 
 @pytest.mark.parametrize("form", READ)
-@pytest.mark.parametrize(("suffix", "released"), [("jsonl", None), ("parquet", None), ("jsonl", "0.6")])
+@pytest.mark.parametrize(("suffix", "released"), [("jsonl", None), ("parquet", None), ("jsonl", "accounting")])
 def test_a_form_gives_its_conversation(tmp_path, form, suffix, released):
     make, expected = READ[form]
     (tmp_path / f"rows.{suffix}").write_bytes({"jsonl": jsonl, "parquet": parquet}[suffix]([*map(make, range(12))]))
@@ -160,7 +160,7 @@ def test_options_in_a_csv_file(tmp_path):
 
 
 @pytest.mark.parametrize("form", BAD_IF_ODD)
-@pytest.mark.parametrize("released", [None, "0.6"])
+@pytest.mark.parametrize("released", [None, "accounting"])
 def test_rated_rows_are_refused_and_both_remedies_work(tmp_path, form, released):
     path = written(tmp_path, BAD_IF_ODD[form])
     with pytest.raises(DataError, match="rated in") as refusal:
@@ -269,8 +269,8 @@ def test_other_fields_are_named_with_their_share_unless_they_are_harmless(tmp_pa
 
 
 def test_a_run_from_before_the_accounting_reads_its_files_as_it_did(tmp_path):
-    assert read(written(tmp_path, READ["positions"][0]), released="0.3")[0][0] == said("Which fruit 0?", "1")
-    assert len(read(written(tmp_path, BAD_IF_ODD["messages"]), released="0.3")[0]) == 12
+    assert read(written(tmp_path, READ["positions"][0]), released="lenient")[0][0] == said("Which fruit 0?", "1")
+    assert len(read(written(tmp_path, BAD_IF_ODD["messages"]), released="lenient")[0]) == 12
 
 
 @pytest.fixture

@@ -78,7 +78,7 @@ def converted(tmp_path, *rows, name="a.jsonl", **spec):
 def test_each_form_gives_the_same_conversations_in_each_container(tmp_path, form):
     for name in CONTAINERS:
         assert converted(tmp_path, *(FORMS[form](*pair) for pair in PAIRS), name=name) == EXPECTED, name
-        released = discover(Location(str(tmp_path / name)), DataSpec(chat=ChatSpec()), released="0.6")
+        released = discover(Location(str(tmp_path / name)), DataSpec(chat=ChatSpec()), released="accounting")
         assert conversations_of(released) == EXPECTED, name
 
 
@@ -269,5 +269,5 @@ def test_earlier_runs_keep_their_files_and_columns(tmp_path):
         tmp_path, {"a.jsonl": rows * 9, "c.tar": tarred({"d.jsonl": rows}, "w"), "page_files/x.min.js": b"f();" * 400}
     )
     spec = DataSpec(source=str(tmp_path))
-    assert contents(discover(Location(spec.source), spec, released="0.1")) == ["b"] * 18 + ["f();" * 400]
+    assert contents(discover(Location(spec.source), spec, released="legacy")) == ["b"] * 18 + ["f();" * 400]
     assert [file.path for file in find(tmp_path).train] == ["a.jsonl", "c.tar/d.jsonl"]
