@@ -248,6 +248,32 @@ def lab_corpus(run):
     assert "adding the end token (id 0)" in run.command("owner", "preview", "run.toml")
 
 
+def careful_defaults(run):
+    """Tables in a Turkish code page train in private, and an excluded one stays out of the next stage."""
+    (run.root / "tables").mkdir()
+    for name in ("good", "junk", "fine"):
+        rows = "".join(f"{name}: mağaza saat {n} açılır\n" for n in range(2000))
+        (run.root / "tables" / f"{name}.csv").write_text(f"text\n{rows}", "cp1254")
+    manifest = load_manifest(run.root / "run.toml")
+    data = replace(manifest.data, source=str(run.root / "tables"), serve=True)
+    (run.root / "run.toml").write_text(toml_from_manifest(replace(manifest, data=data)))
+    run.begin("owner", "preview", "run.toml", name="refused")
+    assert run.ended("refused") and "data.encoding" in run.log("refused")
+
+    (run.root / "run.toml").write_text(toml_from_manifest(replace(manifest, data=replace(data, encoding="cp1254"))))
+    run.serve()
+    run.join()
+    run.wait_merges()
+    assert read_manifest(RunDir(run.founder)).admission == "token"
+    assert not any(each.stat().st_mode & 0o077 for each in (run.founder, run.folder()))
+    run.command("owner", "amend", run.founder, "--set", "exclude=junk.csv")
+    run.command("owner", "init", "next.toml", "--from", run.founder, "--device", "cpu", "--tokens", "100k")
+    lines = run.command("owner", "preview", "next.toml", "--json").splitlines()
+    rows = [json.loads(line) for line in lines if line.startswith("{")]
+    text = b"".join(bytes(each["input_ids"]) for each in rows)
+    assert "mağaza".encode() in text and b"junk" not in text
+
+
 def unknown_files(root):
     """A member deletes its runs' folders as a whole. Hidden files are the drafts of killed peers."""
     folders = [each.parent for each in root.rglob("manifest.json") if "group-run-" not in str(each)]
@@ -271,6 +297,7 @@ def unknown_files(root):
         waiting_list,
         lab_recipe,
         lab_corpus,
+        careful_defaults,
     ],
 )
 def test_feature(tmp_path, feature, kind):
