@@ -32,7 +32,7 @@ def rotation_lines(result: Mapping[str, Any]) -> list[str]:
         f"connected peers that need a new invite: {_ids(result, result['dropped'])}",
         "full invite (its holders can become the syncer, so keep it private):",
         f"  {result['invite']}",
-        "learner invite (the one to publish):",
+        "learner invite (the one to give to learners):",
         f"  {result['learner_invite']}",
     ]
 

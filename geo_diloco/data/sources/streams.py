@@ -38,7 +38,10 @@ ZSTD_WINDOW_MAX = 1 << 31
 """The window of `zstd --long=31`. Reading a file takes as much memory as its window, or its content if that is less."""
 _ZSTD_FEED_BYTES = 1024
 """This much input gives at most 32 MiB."""
-ENCODING_REMEDY = 'save it as UTF-8, or set data.encoding to its encoding, such as "cp1252", "cp1250" or "utf-16"'
+ENCODING_REMEDY = (
+    'save it as UTF-8, or set data.encoding to its encoding, such as "cp1252" for Western European, "cp1250" for '
+    'Central European, "cp1254" for Turkish, or "utf-16", and then check that its letters are shown right'
+)
 
 
 class FormatError(Exception):

@@ -94,7 +94,8 @@ def _propose_end(cooldown: int, mark: int, status: RunStatus, manifest: RunManif
     end = status.tokens_total + sum(each.tokens_unmerged for each in status.learners) + cooldown
     if status.rules["cooldown_from"].value:  # it goes on from the current rate, and its snapshot stays
         return Proposal(Changes(tokens=end))
-    rate = float(status.rules["learning_rate"].value)  # no plan may change it any more
+    in_force = status.rules["learning_rate"]
+    rate = float(in_force.value) if in_force.amended_at is None else None  # no plan may change it any more
     return Proposal(Changes(tokens=end, minutes=0.0, commits=0, learning_rate=rate, cooldown_from=mark))
 
 

@@ -13,8 +13,9 @@ from geo_diloco.node.corpus_index import all_origins
 from geo_diloco.node.folder.finished import whole_ledger
 from geo_diloco.node.folder.rundir import RunDir, read_manifest
 from geo_diloco.planning.request import RunRequest
-from geo_diloco.protocol.amendments import rules_at
+from geo_diloco.protocol.amendments import Amended, rules_at
 from geo_diloco.protocol.learner.uplink import codec_text
+from geo_diloco.protocol.messages import Amendment, Entry
 from geo_diloco.runtime.storage.chain import read_log, winning_chain
 
 _COMPARED_SECTIONS = ("inner", "sync", "outer", "stop", "evaluation")
@@ -37,11 +38,22 @@ def amended_manifest(folder: RunDir, note: Callable[[str], None], *, keeps_data:
             raise RunDirError(f"{problem}, which may exclude files of its corpus", remedy=remedy)
         note(f"{problem}; a founder's or a standby's folder does")
         return manifest
-    rules = rules_at(manifest.rules(), ledger.amended)
+    rules = rules_at(manifest.rules(), _owners_choices(ledger.amended, [entry for _, entry in chain]))
     sections = {name: getattr(rules, name) for name in (*_COMPARED_SECTIONS, "adaptive", "codec_up", "codec_down")}
     data = _with_exclusions(manifest, folder, rules.data.exclude)
     mix = tuple(replace(each, weight=weight) for each, weight in zip(data.mix, rules.data.weights, strict=True))
     return replace(manifest, data=replace(data, batch_size=rules.data.batch_size, mix=mix), **sections)
+
+
+def _owners_choices(amended: tuple[Amended, ...], entries: Sequence[Entry]) -> tuple[Amended, ...]:
+    """Drop the rate with which a cooldown stops the plan from adapting, unless the owner had chosen a rate."""
+    orders = (each.changes for each in entries if isinstance(each, Amendment))
+    if any(each.learning_rate and not each.cooldown_from for each in orders):
+        return amended
+    return tuple(
+        replace(each, changes=replace(each.changes, learning_rate=None)) if each.changes.cooldown_from else each
+        for each in amended
+    )
 
 
 def _with_exclusions(manifest: RunManifest, folder: RunDir, names: Sequence[str]) -> DataSpec:

@@ -4,14 +4,17 @@ import json
 from dataclasses import replace
 
 import pytest
+import torch
 
 import geo_diloco
 from geo_diloco.config import load_manifest
 from geo_diloco.data.sources import Location, discover
 from geo_diloco.errors import ConfigError
 from geo_diloco.node import amend
+from geo_diloco.tools.admin.finish import finish
 from tests.support.model_folders import save_folder
 from tests.support.small_run import command
+from tests.support.waiting import wait_until
 
 
 @pytest.fixture
@@ -87,3 +90,20 @@ def test_the_next_stage_reads_the_corpus_as_the_earlier_one_did(first, tmp_path,
     assert (later.encoding, later.text_field, later.keep_rows) == ("cp1254", "body", ("public=1",))
     assert later.exclude == ("bad.csv",)
     assert [file.path for file in discover(Location(later.source), later).train] == ["fine.csv", "good.csv"]
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("direct_peers")
+@pytest.mark.parametrize("chosen", [None, 0.0077])
+def test_a_cooldown_does_not_fix_the_next_stages_rate(first, tmp_path, chosen):
+    folder = tmp_path / "founder"
+    with geo_diloco.found(first, run_dir=folder) as founder, geo_diloco.join(founder.invite) as peer:
+        model = peer.build_model()
+        peer.learner(model, torch.optim.AdamW(model.parameters()))
+        wait_until(lambda: founder.status()["learners"], "the learner")
+        amend(str(folder), [f"learning_rate={chosen}" if chosen else "keep_every=2M"])
+        finish(str(folder), cooldown=100_000)
+    command("init", tmp_path / "next.toml", "--from", folder, "--device", "cpu")
+    later = load_manifest(tmp_path / "next.toml")
+    assert later.inner.learning_rate == (chosen or load_manifest(first).inner.learning_rate)
+    assert later.adaptive.learning_rate == (None if chosen else later.inner.learning_rate)
