@@ -36,8 +36,6 @@ LOAD_OPTIONS: Mapping[str, bool] = {"use_safetensors": True, "use_kernels": Fals
 
 def with_config(spec: ModelSpec, *, any_head: bool = False) -> ModelSpec:
     """Copy a pretrained model's config into the spec, and pin a hub model to a commit. Downloads no weights."""
-    if spec.config is not None:
-        check_limits(spec.config, "model.config")
     if spec.pretrained is None or spec.config is not None:
         return spec
     config, revision = _load_config(spec, any_head=any_head)

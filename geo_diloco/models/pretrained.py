@@ -57,6 +57,7 @@ from geo_diloco.models.builder import (
     shared_skeleton,
     vocabulary_of,
 )
+from geo_diloco.models.config_limits import check_limits
 from geo_diloco.models.end_token import with_end_token
 from geo_diloco.models.experts import check_balance
 from geo_diloco.models.families import other_modalities, other_task
@@ -133,6 +134,7 @@ def prepare_model(
 
 def resolve_manifest(manifest: RunManifest, note: Note = lambda text: None) -> RunManifest:
     """Pin the model, copy its config and fit the defaults to it, without loading weights. May be applied twice."""
+    check_limits(manifest.model.config or {}, "model.config")
     manifest = with_adapter_base(manifest, note)
     if manifest.script is not None and manifest.model.pretrained is not None:
         return _resolve_for_script(manifest)
