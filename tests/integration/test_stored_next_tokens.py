@@ -25,6 +25,7 @@ def test_every_learner_of_an_unfinished_run_is_recorded() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.xdist_group("fixture-ports")  # two copies of one peer can't run at once
 @pytest.mark.usefixtures("direct_peers")
 @pytest.mark.parametrize("learner", RECORDS, ids=lambda learner: learner.partition("/geo_diloco/")[0])
 def test_a_resumed_learner_reads_the_recorded_tokens(tmp_path: Path, learner: str) -> None:

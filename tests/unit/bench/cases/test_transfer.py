@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
+from benchmarks.parts import commands
 from benchmarks.parts.commands import app
 from benchmarks.parts.transfer import TransferCase, measure_peer, measure_relayed
-from geo_diloco.cli import bench
 from geo_diloco.errors import ConfigError
 from geo_diloco.runtime.storage.store import BlobStore
 from geo_diloco.runtime.wire.identity import Identity
@@ -36,7 +36,7 @@ def test_link_settings_are_parsed_and_invalid_ones_rejected() -> None:
 def test_a_rate_cap_is_refused_for_a_remote_peer() -> None:
     for more in ({"cap": "10mbit"}, {"congestion": ["bbr", "cubic"]}):
         with pytest.raises(ConfigError, match="--to: takes one --congestion and no --cap"):
-            bench.transfer(to="127.0.0.1:1", **more)  # type: ignore[arg-type]
+            commands.transfer(to="127.0.0.1:1", **more)  # type: ignore[arg-type]
 
 
 @pytest.mark.usefixtures("virtual_time")
