@@ -429,9 +429,10 @@ class HttpServer:
         return await self._respond(request, signed.to_line().encode() if signed else b"", "application/jsonl")
 
     async def _status(self, request: web.Request) -> web.StreamResponse:
-        """Serve the status, rebuilding it at most once per `STATUS_S`."""
+        """Serve the status. The owner and standbys act on it, so only others get a copy up to `STATUS_S` old."""
         now = asyncio.get_running_loop().time()
-        if self._status_at is None or now - self._status_at >= STATUS_S:
+        is_stale = self._status_at is None or now - self._status_at >= STATUS_S
+        if is_stale or request[METER].requester.role == "standby":
             self._status_at, self._status_body = now, json.dumps(self._port.status()).encode()
         return await self._respond(request, self._status_body, "application/json")
 

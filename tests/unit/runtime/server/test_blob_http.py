@@ -21,11 +21,13 @@ from geo_diloco.runtime.net.client import (
     fetch_snapshot,
     fetch_status,
 )
+from geo_diloco.runtime.net.signing import signed_session
 from geo_diloco.runtime.server import app as http
 from geo_diloco.runtime.server import responses
 from geo_diloco.runtime.server.app import HttpServer
 from geo_diloco.runtime.storage.pieces import BlobStatus, headers_from_status
 from geo_diloco.runtime.storage.store import PIECE_BYTES, blob_ref, piece_digests
+from geo_diloco.runtime.wire.authorization import Principal
 from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.signed import Signed, seal_snapshot
 from tests.support.runtime.samples import MANIFEST, RUN, RememberingPort, Served, bytes_of, chain_of, snapshot
@@ -171,6 +173,19 @@ def test_a_snapshot_is_fetched_when_there_is_one(tmp_path: Path) -> None:
 def test_status_is_json(tmp_path: Path) -> None:
     async def talk(it: Served) -> None:
         assert await fetch_status(it.session, it.url) == {"name": "run", "role": "syncer"}
+
+    with_server(tmp_path, talk)
+
+
+def test_the_owner_never_gets_a_status_that_is_older_than_its_request(tmp_path, monkeypatch):
+    monkeypatch.setattr(http, "STATUS_S", 3600)
+
+    async def talk(it):
+        await fetch_status(it.session, it.url)
+        it.port.role = "standby"
+        assert (await fetch_status(it.session, it.url))["role"] == "syncer"
+        async with signed_session(Principal(RUN, it.identity)) as session:
+            assert (await fetch_status(session, it.url))["role"] == "standby"
 
     with_server(tmp_path, talk)
 
