@@ -14,6 +14,7 @@ import numpy as np
 from geo_diloco.common.observability import printable
 from geo_diloco.data.chat.encoder import REASONS, ChatEncoder, Example, Skipped, cut
 from geo_diloco.data.chat.packing import TRAINED, plan_rows
+from geo_diloco.data.chat.sizing import STEP
 from geo_diloco.data.chunks import record_hash
 from geo_diloco.data.index import FileList
 from geo_diloco.data.order import CorpusOrder
@@ -134,7 +135,29 @@ class Survey:
             return None
         codes = [code for code, _ in skipped.most_common()]
         problem = f"{source}: {share:.0%} of the conversations would be skipped: {'; '.join(map(self._reason, codes))}"
-        return Doubt(problem, [each for code in codes for each in self._alternatives(code)])
+        return Doubt(problem, [each for code in codes for each in self._alternatives(code)], kind="skipped_chats")
+
+    def cut_doubt(self, source: str, length: int, context: int | None) -> Doubt | None:
+        """Doubt a run that cuts many answers before their end. `context` is the most that the model takes."""
+        share, needed = self.lost_ends(length)
+        if share < LEFT_OUT_SHARE_MAX:
+            return None
+        problem = (
+            f"{source}: {share:.0%} of the conversations lose the end of their answer at {length:,} tokens, so the "
+            "model may not learn to stop"
+        )
+        wanted = STEP * math.ceil(needed / STEP)
+        context = context or wanted
+        if needed <= context:
+            longer = [Alternative("keep them whole", {"sequence_length": min(wanted, context)})]
+        else:
+            problem += f". They need up to {needed:,} tokens, and this model takes {context:,}"
+            problem += "; shorten them, or choose another"
+            longer = [Alternative("keep more of them", {"sequence_length": context})] * (context > length)
+        return Doubt(problem, longer, kind="cut_answers")
+
+    def doubts(self, source: str, length: int, context: int | None) -> list[Doubt]:
+        return list(filter(None, (self.skip_doubt(source, length), self.cut_doubt(source, length, context))))
 
     def _alternatives(self, code: str) -> Sequence[Alternative]:
         longer = [Alternative("use longer sequences", {"sequence_length": self._longest})]
@@ -143,7 +166,8 @@ class Survey:
     def lost_ends(self, length: int) -> tuple[float, int]:
         """Return the part of the conversations whose last answer would not end, and a length that holds nearly all."""
         needed = [int(np.flatnonzero(each & TRAINED).max(initial=0)) + 1 for each in self.examples] or [0]
-        return sum(each > length for each in needed) / len(needed), int(np.quantile(needed, 0.99, method="higher"))
+        num_cut = sum(each > length for each in needed) - self._skipped_at(length)["too_long"]
+        return num_cut / len(needed), int(np.quantile(needed, 0.99, method="higher"))
 
     @property
     def _longest(self) -> int:

@@ -49,7 +49,7 @@ from geo_diloco.learner.state.buffers import FixedBufferWatch
 from geo_diloco.learner.step_size import StepSizer
 from geo_diloco.learner.training_state import LoadFragment, Optimizers, TrainingState
 from geo_diloco.manifest import FragmentId, RunManifest, SyncSpec
-from geo_diloco.models.buffers import unsynchronised_warning
+from geo_diloco.models.buffers import changed_buffers_error, unsynchronised_warning
 from geo_diloco.numerics.fragments import BYTES_PER_ELEMENT, Layout
 from geo_diloco.protocol.events import (
     LimitLifted,
@@ -533,7 +533,7 @@ class Learner:
         self.num_tokens += tokens
         self._executor.report_step(self._step_time_us(entered), self._loss)
         self._send_metrics()
-        self._warn_of_changed_buffers()
+        self._check_other_buffers()
         if diverged and not self._executor.finish():
             self._recover("the loss", may_be_overflow=self.state.find_nonfinite() is None)
         every_s = self._setup.save_every_s
@@ -556,12 +556,14 @@ class Learner:
         self.seconds_inside += self._step_started_at - entered
         return self.finished
 
-    def _warn_of_changed_buffers(self) -> None:
-        """Warn if training changes buffers that the run does not synchronise.
+    def _check_other_buffers(self) -> None:
+        """Stop if training changes a buffer that the run took for a constant. Warn of one that the owner left out.
 
         Reading the buffers takes time, so this checks only after steps 1, 2, 4, 8 and so on of this process.
         """
         if (self.num_steps - self._first_step).bit_count() == 1 and (changed := self._buffer_watch.newly_changed()):
+            if self._setup.manifest.sync.other_buffers_fixed:
+                raise changed_buffers_error(changed, self._setup.manifest)
             self.warn("buffers", unsynchronised_warning(changed))
 
     def _keep_pace(self) -> None:

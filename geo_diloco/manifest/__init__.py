@@ -178,8 +178,10 @@ MessagesForm = Literal[
     "replies", "chatgpt", "chatml", "llama3", "gemma", "zephyr", "llama2", "alpaca", "transcript", "slack", "whatsapp"
 ]
 APP_FORMS = ("slack", "whatsapp")
-DoubtKind = Literal["unread_fields", "chat_as_text", "newest_first", "other_kind", "unknown_tokenizer"]
 """The forms of a chat log that an app has exported."""
+DoubtKind = Literal[
+    "unread_fields", "chat_as_text", "newest_first", "other_kind", "unknown_tokenizer", "skipped_chats", "cut_answers"
+]
 LOG_TEMPLATE = "{text}"
 """The template of a chat log's messages, unless the user gives others."""
 
@@ -442,6 +444,8 @@ class SyncSpec:
 
     If unset, `start` finds those that training changes.
     """
+    other_buffers_fixed: bool = field(default=False, metadata=OPTIONAL, repr=False)
+    """Set by `start` if it took the other buffers for constants. A learner stops if training changes one."""
     places: int = field(default=0, metadata=OPTIONAL, repr=False)
     """The most learners that take part at once. Further ones wait for a place. 0 sets no limit."""
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -34,7 +35,9 @@ def with_buffers(manifest: RunManifest, model: nn.Module, *, runs_model: bool = 
         names = set(matching_buffers(model, given))
         for name in sorted(names - usable):
             raise ModelError(f"sync.buffers includes {name!r}, which is empty, complex or not finite; leave it out")
-    return replace(manifest, sync=replace(manifest.sync, buffers=tuple(sorted(names)) or None))
+    others_fixed = manifest.sync.other_buffers_fixed or (given is None and bool(usable - names))
+    sync = replace(manifest.sync, buffers=tuple(sorted(names)) or None, other_buffers_fixed=others_fixed)
+    return replace(manifest, sync=sync)
 
 
 def statistics_of(model: nn.Module) -> set[str]:
@@ -55,6 +58,16 @@ def unsynchronised_warning(names: Sequence[str]) -> str:
         f"training changes {len(names)} buffer(s) that this run does not synchronise, such as {names[0]!r}. Held-out "
         "loss and exports use their initial values, so recompute them after exporting, or copy them from a learner's "
         "model. A new run synchronises the buffers that sync.buffers lists, and by default running statistics"
+    )
+
+
+def changed_buffers_error(names: Sequence[str], manifest: RunManifest) -> ModelError:
+    kept = list(manifest.sync.buffers or ())
+    return ModelError(
+        f"training changes {len(names)} buffer(s) that this run took for constants, such as {names[0]!r}, so the "
+        "exported model would lack what they have learnt",
+        remedy=f"the owner must start a new run with sync.buffers = {json.dumps([*kept, *names])}, or with "
+        f"sync.buffers = {json.dumps(kept)} if their initial values are right for the export",
     )
 
 

@@ -144,8 +144,6 @@ class ScriptRunCallback(LearnerCallback):
         self._evaluated_step = -1
 
     def on_train_begin(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kw: Any) -> None:
-        wants_best = args.load_best_model_at_end
-        args.load_best_model_at_end = False
         args.ignore_data_skip = True
         self._eval_strategy = args.eval_strategy
         scheduler = getattr(kw["lr_scheduler"], "scheduler", kw["lr_scheduler"])  # Accelerate's wrapper
@@ -154,10 +152,6 @@ class ScriptRunCallback(LearnerCallback):
         super().on_train_begin(args, state, control, **kw)
         if warning:
             self.learner.warn("schedule", warning)
-        if wants_best:
-            self.learner.warn(
-                "trainer", "load_best_model_at_end is ignored; use `geo-diloco export --snapshot best --merge`"
-            )
 
     def on_step_begin(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kw: Any) -> None:
         state.max_steps = max(state.max_steps, state.global_step + 2)  # so this is never the last step
@@ -294,7 +288,7 @@ def _steps_per_sampling(args: TrainingArguments) -> int:
 def _check_arguments(args: TrainingArguments) -> None:
     unsupported = {
         "deepspeed": "DeepSpeed keeps its own copy of the weights",
-        "load_best_model_at_end": "loading old weights would be sent to the run as training progress",
+        "load_best_model_at_end": "the run keeps the best weights, for `geo-diloco export --snapshot best`",
         "auto_find_batch_size": "it restarts training with a new scheduler",
     }
     for name, reason in unsupported.items():

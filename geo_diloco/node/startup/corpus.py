@@ -51,7 +51,7 @@ from geo_diloco.node.folder.corpus_summary import CorpusSummary, has_summary, re
 from geo_diloco.node.folder.prompting import write_prompting
 from geo_diloco.node.folder.row_descriptions import described_source, has_descriptions, store_guesses
 from geo_diloco.node.folder.rundir import RunDir
-from geo_diloco.node.startup.doubts import undoubted_files
+from geo_diloco.node.startup.doubts import check_conversations, undoubted_files
 from geo_diloco.node.startup.indexing import SourceIndexer
 from geo_diloco.node.startup.scan_journal import ScanJournal, ScanJournals
 from geo_diloco.node.startup.served_files import ServedFiles
@@ -196,6 +196,7 @@ def _index_sources(
         for part, (each, own) in enumerate(zip(files, spec.parts(), strict=True)):
             name, found = source_name(own.source), survey(each, own, encoder, length=length)
             found.check_usable(name, length)
+            check_conversations(found, name, manifest)
             for line in found.loss_lines(length, with_empty=False):
                 log.note("data", f"{name}: {line}", level="warning")
             sizes.append(found.sequences(length, packing=bool(spec.chat and spec.chat.packing)))

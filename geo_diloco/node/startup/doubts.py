@@ -8,9 +8,11 @@ from geo_diloco.common.confinement import LentFolder
 from geo_diloco.common.observability import printable
 from geo_diloco.data.index import FileList
 from geo_diloco.data.sources.advice import DataAdvice, Doubt
+from geo_diloco.data.survey import Survey
 from geo_diloco.errors import DataError
 from geo_diloco.manifest import DataSpec, RunManifest
 from geo_diloco.models.corpus import Note, RunReading, list_files
+from geo_diloco.models.pretrained import context_length
 
 _FILE_REMEDIES: dict[str | None, str] = {
     "unread_fields": "name the columns 'prompt' and 'answer', or remove those that are not to be trained on",
@@ -39,13 +41,28 @@ def undoubted_files(
     doubt = next((each for each in advice.doubts if each.kind not in data.accept), None)
     if doubt is None or is_known:
         return files
-    accepting = f"data.accept = {json.dumps([*data.accept, doubt.kind])}"
+    accepting = _accepting(doubt, data)
     if is_founder:
         table = "data.mix.rows" if data.mix else "data.rows"
         remedies = [_description(doubt, table) or _FILE_REMEDIES.get(doubt.kind), f"to go on as it is, set {accepting}"]
     else:
         remedies = [_FILE_REMEDIES.get(doubt.kind), f"to go on as it is, ask the owner for a run with {accepting}"]
     raise DataError(printable(doubt.problem), remedy=printable("; ".join(filter(None, remedies))))
+
+
+def check_conversations(found: Survey, source: str, manifest: RunManifest) -> None:
+    """Raise DataError if a new run would skip or cut many conversations, unless the manifest accepts that."""
+    data = manifest.data
+    for doubt in found.doubts(source, data.sequence_length, context_length(manifest.model)):
+        if doubt.kind not in data.accept:
+            lengths = [options["sequence_length"] for _, options in doubt.alternatives if "sequence_length" in options]
+            longer = f"set data.sequence_length = {lengths[0]}" if lengths else "correct those rows"
+            remedy = f"{longer}; to go on as it is, set {_accepting(doubt, data)}"
+            raise DataError(printable(doubt.problem), remedy=remedy)
+
+
+def _accepting(doubt: Doubt, data: DataSpec) -> str:
+    return f"data.accept = {json.dumps([*data.accept, doubt.kind])}"
 
 
 def _description(doubt: Doubt, table: str) -> str | None:

@@ -14,7 +14,7 @@ from typing import Literal
 from urllib.parse import unquote
 
 from geo_diloco.common.model_names import is_hub_name
-from geo_diloco.data.chat.sizing import STEP, choose_length
+from geo_diloco.data.chat.sizing import choose_length
 from geo_diloco.data.chat.template import BUILT_IN
 from geo_diloco.data.index import BYTES_PER_TOKEN, FileList
 from geo_diloco.data.mixture import epoch_size, leading
@@ -99,8 +99,6 @@ CHAT_RATE_MAX = 2e-3
 """A full fine-tune on chats gets a higher rate below that size, up to this one (`benchmarks.study.chat_rate`)."""
 CHAT_LENGTH_MAX = {True: 4096, False: 1024}
 """The longest sequence length that is chosen for chats: on GPUs, and on CPUs."""
-LOST_ENDS_MAX = 0.05
-"""`init` warns if this part of the conversations is cut before their last answer ends."""
 LENGTH_MIN = 16
 USEFUL_LENGTH_MIN = 64
 TEXT_LENGTH_MIN = 256
@@ -348,14 +346,15 @@ def _corpus_recipe(
     if is_scored:
         manifest = with_more_measured(manifest, found, total, on_gpu=on_gpu)
     length = manifest.data.sequence_length
-    advice.doubts += filter(None, (each.survey.skip_doubt(each.name, length) for each in found.sources))
-    advice.doubts += filter(None, (_cut_answers(each, manifest) for each in found.sources))
+    for each in found.sources:
+        advice.doubts += each.survey.doubts(each.name, length, context_length(manifest.model))
     advice.doubts += [_spelled_separator(each) for each in found.sources if each.survey.separator]
     if may_shorten and length < USEFUL_LENGTH_MIN:
         problem = f"{shown.name}: {tokens:,} tokens allow only sequences of {length}, which teach little; add text"
         advice.doubts.append(Doubt(problem, [], needs_answer=False))
+    accepted = tuple(sorted({each.kind for each in advice.doubts if each.kind}))  # or else the plan is not used
     return Recipe(
-        manifest=manifest,
+        manifest=replace(manifest, data=replace(manifest.data, accept=accepted)),
         parameters=parameters,
         corpus_bytes=sum(each.train_bytes for each in files),
         corpus_tokens=tokens,
@@ -382,23 +381,6 @@ def _with_less_held_out(found: Inspection) -> Inspection:
 def _spelled_separator(source: SampledSource) -> Doubt:
     problem = f"{source.name}: {source.survey.separator} seems to separate documents, but would be trained as text"
     return Doubt(problem, [Alternative("read it as the end token", {"special_tokens": True})])
-
-
-def _cut_answers(source: SampledSource, manifest: RunManifest) -> Doubt | None:
-    length = manifest.data.sequence_length
-    share, needed = source.survey.lost_ends(length)
-    if share < LOST_ENDS_MAX:
-        return None
-    problem = (
-        f"{source.name}: {share:.0%} of the conversations lose the end of their answer at {length:,} tokens, so the "
-        "model may not learn to stop"
-    )
-    wanted = STEP * math.ceil(needed / STEP)
-    context = context_length(manifest.model) or wanted
-    if needed <= context:
-        return Doubt(problem, [Alternative("keep them whole", {"sequence_length": min(wanted, context)})])
-    problem += f". They need up to {needed:,} tokens, and this model takes {context:,}; shorten them, or choose another"
-    return Doubt(problem, [Alternative("keep more of them", {"sequence_length": context})] * (context > length))
 
 
 def _without_corpus(recipe: Recipe, asked: DataSpec) -> Recipe:
@@ -518,8 +500,7 @@ def _list_sources(
             problem = "--chat-template and --train-on need instruction data, and this is text"
             raise DataRefusal(problem, remedy="leave them out", alternatives=[as_text])
         data = replace(data, chat=None)
-    accepted = tuple(sorted({each.kind for each in advice.doubts if each.kind}))  # or else the plan is not used
-    return replace(manifest, data=replace(data, accept=accepted)), files
+    return replace(manifest, data=data), files
 
 
 def _fit_data(

@@ -63,10 +63,11 @@ def check(frame):
     return outer_state().check(effect, frame, (INT4,))
 
 
-def learner_of(port, layout=LAYOUT, dtype=torch.float32, **setup):
+def learner_of(port, layout=LAYOUT, manifest=None, dtype=torch.float32, **setup):
     model = NormalizedLanguage()
     theta = [gather(layout.tensors_of(model), layout, 0)]
-    setup = LearnerSetup(manifest=make_manifest(num_fragments=1), layout=layout, theta=theta, save_every_s=0, **setup)
+    manifest = manifest or make_manifest(num_fragments=1)
+    setup = LearnerSetup(manifest=manifest, layout=layout, theta=theta, save_every_s=0, **setup)
     return Learner(model.to(dtype), torch.optim.SGD(model.parameters(), lr=0.1), port, setup)
 
 
@@ -190,6 +191,16 @@ def test_a_learner_warns_once_of_a_buffer_that_the_run_does_not_carry():
         step(learner, port)
     (note,) = port.notes
     assert "changes 1 buffer(s) that this run does not synchronise, such as 'average'" in note
+
+
+def test_a_learner_stops_if_a_buffer_changes_that_the_run_took_for_a_constant():
+    port = ScriptedPort()
+    layout = layout_from_module(NormalizedLanguage(), num_fragments=1, buffers=CHANGING[1:])
+    manifest = make_manifest(num_fragments=1)
+    sync = replace(manifest.sync, buffers=CHANGING[1:], other_buffers_fixed=True)
+    learner = learner_of(port, layout, replace(manifest, sync=sync))
+    with pytest.raises(ModelError, match=r'new run with sync.buffers = \[.*running_var", "average"\]'):
+        step(learner, port)
 
 
 def test_a_mapped_model_takes_buffers(tmp_path):

@@ -47,7 +47,8 @@ def prepared(text, folder):
 def test_changing_buffers_are_synchronised_and_constant_ones_are_not(tmp_path, text, expected):
     manifest, model = prepared(text, tmp_path)
     assert manifest.sync.buffers == expected
-    assert (b"buffers" in manifest.canonical_bytes()) == bool(expected)
+    assert (b'"buffers"' in manifest.canonical_bytes()) == bool(expected)
+    assert manifest.sync.other_buffers_fixed == (bool(expected) and "sync.buffers" not in text)
     assert sorted(run_layout(manifest).buffers) == list(expected or ())
     torch.testing.assert_close(model.state_dict(), build_model(manifest.model).state_dict(), rtol=0, atol=0)
 

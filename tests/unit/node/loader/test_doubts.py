@@ -103,3 +103,20 @@ def test_a_site_of_an_older_run_or_of_a_run_on_text_is_not_refused():
     sites = start(by_hand(own="files", chat=ChatSpec()))
     write_summary(folder.assets, CorpusSummary(reading_revision=1))
     assert join(sites).train
+
+
+@pytest.mark.parametrize(("kind", "column"), [("skipped_chats", "question"), ("cut_answers", "answer")])
+def test_start_refuses_to_lose_a_fifth_of_the_conversations(kind, column):
+    rows = [{"question": f"q{n}", "answer": f"a{n}"} for n in range(COUNT)]
+    for row in rows[::5]:
+        row[column] += " la" * 100
+    write(Path("data"), {"a.jsonl": jsonl(rows)})
+    with pytest.raises(DataError, match=rf'20%.*set data.accept = \["{kind}"\]') as refusal:
+        start(by_hand(source="data", sequence_length=64))
+    length = int(re.search(r"set data.sequence_length = (\d+)", str(refusal.value))[1])
+    assert start(by_hand(source="data", sequence_length=length)).data.leased_shares
+    assert start(by_hand(source="data", sequence_length=64, accept=(kind,))).data.leased_shares
+    save_chat_model(Path("tiny"))
+    words = ["init", "--yes", "--model", "tiny", "--device", "cpu", "--data", "data", "--sequence-length", "64"]
+    CliRunner().invoke(app, words, catch_exceptions=False)
+    assert load_manifest(Path("run.toml")).data.accept == (kind,)
