@@ -77,8 +77,3 @@ class Context:
     def legacy(self) -> bool:
         """Whether files and columns are chosen by the oldest rules, those of a run without a corpus summary."""
         return self.released == "legacy"
-
-    @property
-    def accounts(self) -> bool:
-        """Whether the released code uses, names or refuses every field of a row."""
-        return self.released == "accounting"

@@ -7,16 +7,15 @@ from dataclasses import dataclass
 from typing import Annotated, Any, Literal, NamedTuple
 
 from numpy.typing import NDArray
-from pydantic import AfterValidator, BaseModel, ConfigDict, Field
+from pydantic import AfterValidator, BaseModel, ConfigDict, Field, model_validator
 
 from geo_diloco.common.confinement import check_name
 from geo_diloco.errors import DataError
 from geo_diloco.manifest import RowSpec
+from geo_diloco.migrations.file_lists import upgrade_file
 
 RECORD_BYTES_MAX = 128 << 20
 SEEK_POINTS_MAX = 1024
-AT_WORDS = "<words>"
-"""The `field` of a text file that is cut between words. Stored file lists have this form."""
 
 Format = Literal["text", "jsonl", "json", "csv", "parquet", "arrow", "mds", "tokens", "masked", "whatsapp"]
 Compression = Literal["gzip", "zstd", "bz2", "xz"]
@@ -44,34 +43,6 @@ _Encoding = Annotated[str, Field(max_length=40), AfterValidator(check_encoding)]
 def _is_unset(value: object) -> bool:
     """Return whether to omit a field when storing. A stored file list must keep its digest."""
     return value is None
-
-
-class Columns(BaseModel):
-    """How a run without a `RowSpec` reads a row: paths to text, to messages, or to a prompt and answer."""
-
-    model_config = ConfigDict(frozen=True, extra="forbid")
-
-    text: str | None = None
-    messages: str | None = None
-    """The path to the messages. Empty if the row itself is the list of messages."""
-    prompt: str | None = None
-    answer: str | None = None
-    options: _Names | None = Field(default=None, exclude_if=_is_unset)
-    """The column that lists the options of a multiple-choice question, or the columns with one option each."""
-    first_option: Literal[0, 1] | None = Field(default=None, exclude_if=_is_unset)
-    """The number of the first option, if the answer is a position."""
-    reasoning: str | None = Field(default=None, exclude_if=_is_unset)
-    context: str | None = Field(default=None, exclude_if=_is_unset)
-    """A passage that the question is about, beside the columns of context that every run reads."""
-    answers_call: bool | None = Field(default=None, exclude_if=_is_unset)
-    """Whether an answer may be a list of tool calls."""
-    is_tree: bool | None = Field(default=None, exclude_if=_is_unset)
-    """Whether `messages` is a first message with ranked `replies`."""
-    keep: _Names | None = Field(default=None, exclude_if=_is_unset)
-    """The conditions of `data.keep_rows`."""
-    ignored: _Names | None = Field(default=None, exclude_if=_is_unset)
-    marks: tuple[tuple[str, str], ...] | None = Field(default=None, exclude_if=_is_unset)
-    """Each mark of quality that the first rows share, with its value. A row with another value is an error."""
 
 
 class TokenRows(BaseModel):
@@ -114,6 +85,11 @@ class RowReading(BaseModel):
     """Whether a log's notices are told by their words, since Discord's CSV has no column for their type."""
     tokens: TokenRows | None = Field(default=None, exclude_if=_is_unset)
     """Set if `rows.text_field` holds token ids."""
+    is_lenient: bool | None = Field(default=None, exclude_if=_is_unset)
+    """Whether optional columns may have any usual name in each row, and a blank question is kept.
+
+    Only a run that stores no description of its rows reads them so.
+    """
 
 
 class DataFile(BaseModel):
@@ -141,9 +117,10 @@ class DataFile(BaseModel):
     fallback: _Encoding | None = None
     """Where `encoding` fails, a stored file list may name another. With "utf-8", bytes become U+FFFD."""
     field: str = "text"
-    """Column or key that holds the text, unless `reading` or `columns` is set. A text file may have `AT_WORDS`."""
+    """Column or key that holds the text, unless `reading` is set."""
+    cuts_at_words: bool | None = Field(default=None, exclude_if=_is_unset)
+    """Whether a text file is cut where tokenizers split it anyway, and not at line ends."""
     reading: RowReading | None = Field(default=None, exclude_if=_is_unset)
-    columns: Columns | None = Field(default=None, exclude_if=_is_unset)
     delimiter: Literal[",", "\t", ";", "|", "\n"] = ","
     quoting: Literal["double", "backslash", "none"] = "double"
     padded: bool = False
@@ -166,6 +143,11 @@ class DataFile(BaseModel):
     end_token: _TokenId | None = Field(default=None, exclude_if=_is_unset)
     """The token to add after each document of a Megatron file, unless the document ends with it."""
 
+    @model_validator(mode="before")
+    @classmethod
+    def _upgraded(cls, stored: Any) -> Any:
+        return upgrade_file(stored)
+
     @property
     def path(self) -> str:
         """The name including the archive member. Unique in a corpus."""
@@ -174,9 +156,7 @@ class DataFile(BaseModel):
     @property
     def is_chat(self) -> bool:
         """Whether the records are whole examples, with a loss on some of their tokens."""
-        if self.reading is not None:
-            return self.reading.rows.is_chat or self.has_loss_mask
-        return self.has_loss_mask or (self.columns is not None and self.columns.text is None)
+        return self.has_loss_mask or (self.reading is not None and self.reading.rows.is_chat)
 
     @property
     def has_loss_mask(self) -> bool:
@@ -198,8 +178,7 @@ class DataFile(BaseModel):
 
     @property
     def is_filtered(self) -> bool:
-        how = self.reading or self.columns
-        return how is not None and bool(how.keep)
+        return self.reading is not None and bool(self.reading.keep)
 
     def replace(self, **changes: Any) -> DataFile:
         return self.model_copy(update=changes)

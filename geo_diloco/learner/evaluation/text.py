@@ -16,7 +16,6 @@ from numpy.typing import NDArray
 
 from geo_diloco.data.sources import Corpus, CorpusRecord, DataFile, Location, Reader
 from geo_diloco.data.sources.context import SpecialTokens
-from geo_diloco.data.sources.files import AT_WORDS
 from geo_diloco.data.tokenizer import Encoder
 from geo_diloco.data.tokenizer_files import adds_bos
 from geo_diloco.errors import DataError
@@ -125,7 +124,7 @@ class TextFiles:
         if tokenizer is not None and any(each.holds_tokens for each in files):
             corpus = self._find(special_tokens=cache(partial(SpecialTokens.of, tokenizer)))
             files = corpus.heldout or corpus.train
-        return [each.replace(field=AT_WORDS) if each.format == "text" else each for each in files]
+        return [each.replace(cuts_at_words=True) if each.format == "text" else each for each in files]
 
     def _windows(self, files: list[DataFile], advance: Callable[[int], None]) -> Iterator[list[CorpusRecord]]:
         with closing(Reader(self._location)) as reader:

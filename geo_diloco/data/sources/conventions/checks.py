@@ -9,8 +9,8 @@ from typing import Any
 
 from geo_diloco.data.sources import fields
 from geo_diloco.data.sources.conventions import instructions
+from geo_diloco.data.sources.conventions.instructions import Columns
 from geo_diloco.data.sources.conventions.unread import PROMPT_NAME, Unread
-from geo_diloco.data.sources.files import Columns
 from geo_diloco.data.sources.rows import filters
 from geo_diloco.data.sources.rows.messages import (
     ANSWER_NAMES,
@@ -112,11 +112,10 @@ def likely_answer(unread: Sequence[Unread]) -> str:
     return max(unread, key=likelihood).path
 
 
-def quality_error(paths: Sequence[str], conditions: Sequence[str], **where: Any) -> FormatError:
+def quality_error(paths: Sequence[str], conditions: Sequence[str]) -> FormatError:
     return FormatError(
         f"the rows are rated in {quoted(paths)}, and bad answers would be trained on like good ones; to keep the good "
-        f"rows, set data.keep_rows = {json.dumps(conditions, ensure_ascii=False)}, or to keep all, {_ignoring(paths)}",
-        **where,
+        f"rows, set data.keep_rows = {json.dumps(conditions, ensure_ascii=False)}, or to keep all, {_ignoring(paths)}"
     )
 
 

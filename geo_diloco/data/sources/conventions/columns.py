@@ -9,8 +9,9 @@ from typing import Any
 from geo_diloco.data.sources import fields
 from geo_diloco.data.sources.context import Context
 from geo_diloco.data.sources.conventions import instructions
-from geo_diloco.data.sources.files import Columns, DataFile
-from geo_diloco.data.sources.rows import filters
+from geo_diloco.data.sources.conventions.instructions import Columns
+from geo_diloco.data.sources.files import DataFile
+from geo_diloco.data.sources.rows.columns import OPTIONAL_NAMES
 from geo_diloco.data.sources.rows.messages import is_blank, is_conversation, key_of
 from geo_diloco.data.sources.rows.paths import first_key, leaves, lookup
 from geo_diloco.manifest import DataSpec
@@ -27,14 +28,14 @@ def names_instructions(spec: DataSpec, names: Sequence[str]) -> bool:
     return instructions.usual_pair(names) is not None or not known.isdisjoint(map(key_of, names))
 
 
-def with_columns(
+def choose_columns(
     context: Context,
     file: DataFile,
     kinds: Mapping[str, fields.Kind],
     sample: Callable[[], list[Any]],
     find: Callable[[DataSpec, list[Any]], Columns | None],
-) -> DataFile:
-    """Return the file with the columns of instruction data that `find` gives, or else with its text column."""
+) -> Columns | str:
+    """Return the columns of instruction data that `find` gives, or else the text's. A plain column is only its name."""
     spec, wanted = context.spec, context.spec.text_field
     is_named = bool(spec.messages_field or spec.prompt_field or spec.answer_field)
     top = first_key(kinds, wanted)
@@ -44,34 +45,29 @@ def with_columns(
         return _with_text(context, file, kinds, sample, wanted)
     if (found := find(spec, sample())) is not None:
         if found.prompt is not None and not is_named:
-            _check_pair(file.replace(columns=found), sample())
-        return _with_path(file, kinds, found)
+            _check_pair(found, sample())
+        return found
     if top is not None and kinds[top] in ("tokens", "null"):
         return _with_text(context, file, kinds, sample, wanted)
     path = _guess_text(kinds, sample())
     if path != wanted:
         context.notes.add(file.path, f"no column {wanted!r}, reading {path!r}; set data.text_field to choose another")
-    return file.replace(field=path) if kinds.get(path) == "text" else _with_path(file, kinds, Columns(text=path))
+    return path if kinds.get(path) == "text" else Columns(text=path)
 
 
 def _with_text(
     context: Context, file: DataFile, kinds: Mapping[str, fields.Kind], sample: Callable[[], list[Any]], wanted: str
-) -> DataFile:
+) -> Columns | str:
     top = first_key(kinds, wanted)
     if top is not None and (key_of(top) != key_of(wanted) or kinds[top] in ("other", "chat")):
         values = [value for row in sample() if not is_blank(value := lookup(row, wanted))]
         if values and is_conversation(values[0]):
-            return _with_path(file, kinds, Columns(messages=wanted))
+            return Columns(messages=wanted)
         if values and file.format != "csv" and (_text_of(values[0]) or fields.kind_of(values[0]) == "tokens"):
-            return _with_path(file, kinds, Columns(text=wanted))
+            return Columns(text=wanted)
     if top is None or key_of(top) != key_of(wanted):
         kinds = {**kinds, **{path: "other" for path in leaves(sample()) if path not in kinds and path != wanted}}
-    return file.replace(field=fields.choose_field(context, file, kinds))
-
-
-def _with_path(file: DataFile, kinds: Mapping[str, fields.Kind], columns: Columns) -> DataFile:
-    path = columns.text or columns.messages or columns.prompt or ""
-    return file.replace(columns=columns, field=first_key(kinds, path) or path)
+    return fields.choose_field(context, file, kinds)
 
 
 def _text_of(value: Any) -> str:
@@ -128,12 +124,11 @@ def _is_constant(values: list[Any]) -> bool:
     return len(values) > 1 and all(each == values[0] for each in values)
 
 
-def _check_pair(file: DataFile, rows: list[Any]) -> None:
+def _check_pair(columns: Columns, rows: list[Any]) -> None:
     """Refuse a prompt and answer that depend on a column which would not be read, such as an article."""
-    assert file.columns is not None
     values = leaves(rows)
-    used = [path for path in values if path.partition(".")[0] in needed(file, [path.partition(".")[0]])]
-    prompts = [path for path in used if path.partition(".")[0] != file.columns.answer]
+    used = [path for path in values if _is_read(columns, path.partition(".")[0])]
+    prompts = [path for path in used if path.partition(".")[0] != columns.answer]
     for path in (each for each in values if each not in used):
         if fields.is_metadata_name(path) or not _text_of(values[path][0]) or _is_constant(values[path]):
             continue
@@ -146,24 +141,11 @@ def _check_pair(file: DataFile, rows: list[Any]) -> None:
         else:
             continue
         raise fields.NoTextError(
-            f"the prompt {file.columns.prompt!r} {problem}, and {path!r} would not be read; rename that column to "
+            f"the prompt {columns.prompt!r} {problem}, and {path!r} would not be read; rename that column to "
             "'context' to add it to the prompt, or choose with data.prompt_field or data.text_field"
         )
 
 
-def needed(file: DataFile, names: Sequence[str]) -> list[str]:
-    """Return the top-level columns that the records are made from."""
-    if (columns := file.columns) is None:
-        return [file.field]
-    paths = [
-        columns.text,
-        columns.messages,
-        columns.prompt,
-        columns.answer,
-        columns.reasoning,
-        columns.context,
-        *(columns.options or ()),
-    ]
-    paths += [*map(filters.path_of, columns.keep or ()), *dict(columns.marks or ())]
-    used = {first_key(names, path) for path in paths if path}
-    return [name for name in names if name in used or (file.is_chat and key_of(name) in instructions.OPTIONAL_NAMES)]
+def _is_read(columns: Columns, name: str) -> bool:
+    paths = (columns.prompt, columns.answer, columns.reasoning, columns.context, *columns.options)
+    return key_of(name) in OPTIONAL_NAMES or any(first_key([name], path) == name for path in paths if path)

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
-from typing import Any
+from dataclasses import dataclass, replace
+from typing import Any, Literal
 
 from geo_diloco.data.sources import fields
 from geo_diloco.data.sources.conventions.unread import REASONING_NAME
-from geo_diloco.data.sources.files import Columns
 from geo_diloco.data.sources.rows import choices, messages
 from geo_diloco.data.sources.rows.messages import first_of, is_blank, key_of
 from geo_diloco.data.sources.rows.paths import leaves, lookup
@@ -16,14 +16,7 @@ from geo_diloco.data.sources.streams import FormatError
 from geo_diloco.manifest import DataSpec
 
 MESSAGES_NAMES = ("messages", "conversations", "conversation", "contents", "dialogue", "dialog", "chat", "turns")
-SYSTEM_NAMES = ("system", "system_prompt", "system_message", "system_instruction", "systeminstruction")
-CONTEXT_NAMES = ("context", "passage", "input", "question")
-"""Context columns, which are appended to the prompt in this order."""
 _PASSAGE_NAMES = ("article", "story", "paragraph")
-TOOLS_NAMES = ("tools", "functions")
-MEDIA_NAMES = ("image", "images", "image_url", "image_path", "audio", "audios", "video", "videos")
-OPTIONAL_NAMES = frozenset({*SYSTEM_NAMES, *CONTEXT_NAMES, *TOOLS_NAMES, *MEDIA_NAMES, "history"})
-"""Columns that are read wherever a row has them."""
 _WEAK_PAIRS = (
     *(("source", "target"), ("src", "tgt"), ("context", "response"), ("q", "a")),
     *(("text", answer) for answer in ("response", "answer", "completion", "output", "reply")),
@@ -33,6 +26,25 @@ _WEAK_PAIRS = (
 _SINGLE_MESSAGE = "each row is a single message; write one row per conversation, with a list under 'messages'"
 _PREFERRED = re.compile(r"(.*_)?chosen(_(response|answer|text|output))?|preferred_output")
 _REJECTED = re.compile(r"(.*_)?rejected(_(response|answer|text|output))?|non_preferred_output")
+
+
+@dataclass(frozen=True, kw_only=True)
+class Columns:
+    """The paths at which a table has its text, its messages, or a prompt and an answer."""
+
+    text: str | None = None
+    messages: str | None = None
+    """Empty if the row itself is the list of messages."""
+    prompt: str | None = None
+    answer: str | None = None
+    options: tuple[str, ...] = ()
+    first_option: Literal[0, 1] | None = None
+    reasoning: str | None = None
+    context: str | None = None
+    """A passage that the question is about, beside the usual columns of context."""
+    answers_call: bool = False
+    is_tree: bool = False
+    """Whether `messages` is a first message with ranked `replies`."""
 
 
 def usual_pair(names: Sequence[str]) -> tuple[str, str] | None:
@@ -59,13 +71,13 @@ def find_all_columns(spec: DataSpec, rows: Sequence[Any]) -> Columns | None:
         _refuse_single_messages(names, tables)
         return None
     if found.answer and any(messages.is_tool_calls(lookup(row, found.answer)) for row in tables):
-        found = found.model_copy(update={"answers_call": True})
+        found = replace(found, answers_call=True)
     used = (found.messages, found.prompt, found.answer)
     passages = [name for name in names if name not in used and key_of(name) in _PASSAGE_NAMES]
     if passages and key_of(found.prompt or "") == "question":
-        found = found.model_copy(update={"context": passages[0]})
+        found = replace(found, context=passages[0])
     reasoning = [name for name in names if name not in used and _is_reasoning(name, tables)]
-    return found.model_copy(update={"reasoning": reasoning[0]}) if len(reasoning) == 1 else found
+    return replace(found, reasoning=reasoning[0]) if len(reasoning) == 1 else found
 
 
 def _names_in(rows: Sequence[dict[str, Any]]) -> list[str]:
@@ -88,7 +100,7 @@ def _choice_columns(spec: DataSpec, names: list[str], rows: list[dict[str, Any]]
     found = Columns(
         prompt=_named("prompt_field", prompt, rows), answer=_named("answer_field", answer, rows), options=options[:64]
     )
-    return found.model_copy(update={"first_option": choices.first_number(found, rows)})
+    return replace(found, first_option=choices.first_number(found.options, found.answer or "", rows))
 
 
 def _refuse_single_messages(names: list[str], rows: list[dict[str, Any]]) -> None:

@@ -18,7 +18,6 @@ from geo_diloco.data.sources import fields
 from geo_diloco.data.sources.context import Context
 from geo_diloco.data.sources.files import SEEK_POINTS_MAX, CorpusRecord, DataFile
 from geo_diloco.data.sources.formats import Scan, seek_point, tables
-from geo_diloco.data.sources.released import columns
 from geo_diloco.data.sources.rows.filters import without_nulls
 from geo_diloco.data.sources.streams import FormatError, Opener
 
@@ -67,9 +66,6 @@ def _check_field(file: DataFile, schema: Any) -> None:
 
 def _record(file: DataFile, batch: dict[str, Any], index: int, row: int | None) -> CorpusRecord:
     try:
-        if file.columns is not None:
-            values = {name: column[index].as_py() for name, column in batch.items()}
-            return columns.record_of_row(file, without_nulls(values), row=row)
         value = batch[file.field][index].as_py()
         return fields.record_of(value.decode() if isinstance(value, bytes) else value, file.field, row=row)
     except UnicodeDecodeError as error:

@@ -17,7 +17,6 @@ from geo_diloco.data.sources.context import Context
 from geo_diloco.data.sources.conventions.columns import names_instructions
 from geo_diloco.data.sources.files import RECORD_BYTES_MAX, CorpusRecord, DataFile, RowReading
 from geo_diloco.data.sources.formats import Scan, seek_point, tables
-from geo_diloco.data.sources.released import columns
 from geo_diloco.data.sources.rows import messages
 from geo_diloco.data.sources.rows.examples import required_paths, used_columns
 from geo_diloco.data.sources.streams import FormatError, Opener, decode
@@ -105,8 +104,6 @@ def scan(opener: Opener, file: DataFile, start: int) -> Scan:
 
     def parse(at: int, row: list[str]) -> CorpusRecord:
         _check_width(row, column + 1, len(header), at)
-        if file.columns is not None:
-            return columns.record_of_row(file, _values(file, names, row, at), at=at)
         cell = row[column] if column < len(row) else ""
         return fields.record_of(decode(cell.encode("latin-1"), file, at), file.field)
 
@@ -129,7 +126,7 @@ def _scan_described(opener: Opener, file: DataFile, start: int, header: list[str
     if not (used := tables.needed(file, names)):
         raise FormatError("none of the columns of the other files; give all files the same header", at=file.offset)
     least = names.index(used[0]) + 1
-    by_column = _values if file.reading.rows.prompt_field else _texts
+    by_column = _values if file.reading.rows.prompt_field or file.reading.is_lenient else _texts
 
     def load(at: int, row: list[str]) -> dict[str, Any]:
         _check_width(row, least, len(header), at)

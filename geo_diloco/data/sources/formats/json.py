@@ -18,7 +18,6 @@ from geo_diloco.data.sources.conventions import instructions
 from geo_diloco.data.sources.files import RECORD_BYTES_MAX, CorpusRecord, DataFile, RowReading
 from geo_diloco.data.sources.formats import Scan, seek_point, tables
 from geo_diloco.data.sources.formats.long_rows import LONG_BYTES, line_start, pieces, typical_line_bytes
-from geo_diloco.data.sources.released import columns
 from geo_diloco.data.sources.rows import messages
 from geo_diloco.data.sources.rows.examples import used_columns
 from geo_diloco.data.sources.rows.paths import first_key
@@ -156,8 +155,6 @@ def _wrapping(file: DataFile) -> Callable[[Any], Any]:
 
 def _record(file: DataFile, at: int, data: bytes) -> CorpusRecord:
     value = _load(file, at, data)
-    if file.columns is not None:
-        return columns.record_of_row(file, value, at=at)
     if isinstance(value, dict):
         # Some writers omit null values. A row without the key is empty unless it has content under another key.
         if file.field not in value:

@@ -23,7 +23,6 @@ from geo_diloco.data.sources import fields
 from geo_diloco.data.sources.context import Context
 from geo_diloco.data.sources.files import RECORD_BYTES_MAX, CorpusRecord, DataFile
 from geo_diloco.data.sources.formats import Scan, tables, tokens
-from geo_diloco.data.sources.released import columns
 from geo_diloco.data.sources.rows.tokens import ID_NAMES, MASK_NAME
 from geo_diloco.data.sources.streams import FormatError, Opener
 
@@ -139,8 +138,6 @@ def _array(arguments: list[str], data: bytes) -> Any:
 
 def _record(file: DataFile, header: _Header, names: list[str], row: int, data: bytes) -> CorpusRecord:
     values = _values(file, header, names, row, data)
-    if file.columns is not None:
-        return columns.record_of_row(file, values, row=row)
     return fields.record_of(values[file.field], file.field, row=row)
 
 

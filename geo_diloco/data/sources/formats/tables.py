@@ -8,10 +8,8 @@ from typing import Any
 
 from geo_diloco.data.sources import fields
 from geo_diloco.data.sources.context import Context
-from geo_diloco.data.sources.conventions import columns
 from geo_diloco.data.sources.files import CorpusRecord, DataFile
 from geo_diloco.data.sources.guessing import resolution
-from geo_diloco.data.sources.released import columns as released
 from geo_diloco.data.sources.rows.examples import RowReader, used_columns
 from geo_diloco.data.sources.rows.logs import LogReader
 from geo_diloco.data.sources.rows.messages import MediaError
@@ -27,13 +25,13 @@ def resolve(
     context: Context, file: DataFile, kinds: Mapping[str, fields.Kind], sample: Callable[[], list[Any]]
 ) -> DataFile:
     """Return the file with the way in which its rows are read. `sample` reads the first. Raises FormatError."""
-    choose = resolution.resolve if context.released is None else released.resolve
+    choose = resolution.resolve if context.released is None else resolution.resolve_leniently
     return choose(context, file, kinds, cache(sample))
 
 
 def needed(file: DataFile, names: Sequence[str]) -> list[str]:
     """Return the columns that the records are made from."""
-    return columns.needed(file, names) if file.reading is None else used_columns(file.reading, names)
+    return [file.field] if file.reading is None else used_columns(file.reading, names)
 
 
 def _spread(records: list[CorpusRecord], position: int, span: int) -> Entries:

@@ -10,7 +10,7 @@ import re
 from functools import partial
 
 from geo_diloco.data.sources.context import Context
-from geo_diloco.data.sources.files import AT_WORDS, CorpusRecord, DataFile
+from geo_diloco.data.sources.files import CorpusRecord, DataFile
 from geo_diloco.data.sources.formats import Scan
 from geo_diloco.data.sources.streams import Opener, decode
 
@@ -24,14 +24,14 @@ def probe(context: Context, file: DataFile) -> DataFile:
     """Without served chunks, learners check their digests, so the cuts of a stored run must stay in place."""
     spec = context.spec
     may_cut_anew = context.is_revised and (spec.serve or spec.own is not None)
-    return file.replace(field=AT_WORDS) if may_cut_anew and spec.tokenizer != "bytes" else file
+    return file.replace(cuts_at_words=True) if may_cut_anew and spec.tokenizer != "bytes" else file
 
 
 def scan(opener: Opener, file: DataFile, start: int) -> Scan:
     def parse(data: bytes, at: int, ends: bool) -> CorpusRecord:
         return CorpusRecord(decode(data, file, at), ends)
 
-    cut = _cut_at_word if file.field == AT_WORDS else _cut
+    cut = _cut_at_word if file.cuts_at_words else _cut
     position = -(-start // _CELL) * _CELL
     with opener.open(file, position) as stream:
         cell = stream.read(_CELL)

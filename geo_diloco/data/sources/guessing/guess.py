@@ -10,8 +10,10 @@ from typing import Any
 from geo_diloco.data.sources import fields
 from geo_diloco.data.sources.context import Context
 from geo_diloco.data.sources.conventions import checks, columns, instructions
-from geo_diloco.data.sources.files import Columns, DataFile
+from geo_diloco.data.sources.conventions.instructions import Columns
+from geo_diloco.data.sources.files import DataFile
 from geo_diloco.data.sources.rows import choices, forms, messages
+from geo_diloco.data.sources.rows.columns import CONTEXT_NAMES, SYSTEM_NAMES, TOOLS_NAMES
 from geo_diloco.data.sources.rows.messages import is_blank, key_of
 from geo_diloco.data.sources.rows.paths import first_key, lookup
 from geo_diloco.manifest import DataSpec, MessagesForm, RowSpec
@@ -37,11 +39,11 @@ def guess(
     def rows() -> list[Any]:
         return [{key: row[key] for key in row if key not in hidden} for row in sample()] if hidden else sample()
 
-    found = columns.with_columns(context, file, kinds, rows, instructions.find_all_columns)
-    if found.columns is None or not found.is_chat:
-        return RowSpec(text_field=found.columns.text if found.columns else found.field, guessed=True)
-    checks.check_listed_answers(found.columns, sample())
-    return with_chat_defaults(_translated(found.columns, sample()), sample())
+    found = columns.choose_columns(context, file, kinds, rows, instructions.find_all_columns)
+    if isinstance(found, str) or found.text is not None:
+        return RowSpec(text_field=found if isinstance(found, str) else found.text, guessed=True)
+    checks.check_listed_answers(found, sample())
+    return with_chat_defaults(_translated(found, sample()), sample())
 
 
 def _special_form(spec: DataSpec, rows: list[Any]) -> RowSpec | None:
@@ -86,7 +88,7 @@ def _nested_choices(rows: list[dict[str, Any]]) -> RowSpec | None:
     if answer is None or options is None or len(texts) != 1:
         return None
     found = Columns(prompt=f"{question}.{texts[0]}", answer=answer, options=tuple(f"{question}.{n}" for n in options))
-    return _translated(found.model_copy(update={"first_option": choices.first_number(found, rows)}), rows)
+    return _translated(replace(found, first_option=choices.first_number(found.options, answer, rows)), rows)
 
 
 def _false_options(spec: DataSpec, rows: list[Any]) -> set[str]:
@@ -111,17 +113,17 @@ def _translated(found: Columns, rows: list[Any]) -> RowSpec:
         return RowSpec(messages_field=found.messages, messages_form=form, reasoning_field=found.reasoning, guessed=True)
     used = {key_of(path or "").partition(".")[0] for path in (found.prompt, found.answer)}
     spelled = {key_of(name): name for name in _names(rows)}
-    context = [spelled.get(name, name) for name in instructions.CONTEXT_NAMES if name not in used]
+    context = [spelled.get(name, name) for name in CONTEXT_NAMES if name not in used]
     return RowSpec(
         prompt_field=found.prompt,
         answer_field=found.answer,
         messages_form=_markup(rows, found.prompt or ""),
         context_fields=(*context, *filter(None, [found.context])),
         history_field=spelled.get("history", "history"),
-        option_fields=found.options or (),
+        option_fields=found.options,
         first_option=found.first_option,
         first_answer=not found.options and instructions.lists_alternatives(found.answer or ""),
-        answer_calls=bool(found.answers_call),
+        answer_calls=found.answers_call,
         reasoning_field=found.reasoning,
         guessed=True,
     )
@@ -136,8 +138,8 @@ def with_chat_defaults(described: RowSpec, rows: list[Any]) -> RowSpec:
     turns = list(_turns(rows))
     return replace(
         described,
-        system_field=messages.first_of(spelled, instructions.SYSTEM_NAMES) or (None if "system" in used else "system"),
-        tools_field=messages.first_of(spelled, instructions.TOOLS_NAMES) or (None if "tools" in used else "tools"),
+        system_field=messages.first_of(spelled, SYSTEM_NAMES) or (None if "system" in used else "system"),
+        tools_field=messages.first_of(spelled, TOOLS_NAMES) or (None if "tools" in used else "tools"),
         untrained_if=_untrained_if(turns) if turns else UNTRAINED_IF * (described.messages_field is not None),
         drop_nulls=_is_padded(turns),
     )

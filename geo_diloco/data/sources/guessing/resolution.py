@@ -5,13 +5,15 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import asdict, replace
 from functools import cache
 from typing import Any
 
 from geo_diloco.data.sources import fields
 from geo_diloco.data.sources.advice import Alternative, RowSample
 from geo_diloco.data.sources.context import Context
+from geo_diloco.data.sources.conventions.columns import choose_columns
+from geo_diloco.data.sources.conventions.instructions import find_all_columns, find_columns
 from geo_diloco.data.sources.conventions.unread import is_harmless_name
 from geo_diloco.data.sources.files import Conversation, DataFile, RowReading
 from geo_diloco.data.sources.guessing import guess, logs
@@ -26,6 +28,7 @@ from geo_diloco.data.sources.rows.paths import first_key
 from geo_diloco.data.sources.rows.scopes import ALL_VALUES, Scope, keys_of, with_best
 from geo_diloco.data.sources.streams import FormatError
 from geo_diloco.manifest import DataSpec, RowSpec
+from geo_diloco.migrations.file_lists import reading_of
 
 _NAMED_FIELDS = ("text_field", "messages_field", "prompt_field", "answer_field")
 Rows = Callable[[], list[Any]]
@@ -58,6 +61,29 @@ def resolve(context: Context, file: DataFile, kinds: Mapping[str, fields.Kind], 
     if context.allows_chats and not context.is_init:
         _keep_sample(context, file, rows())
     return _read_as(_guessed(context, file, kinds, rows), context, file, kinds, rows, is_new=True)
+
+
+def resolve_leniently(context: Context, file: DataFile, kinds: Mapping[str, fields.Kind], sample: Rows) -> DataFile:
+    """Do what `resolve` does for a run that stores no description. Its tokens depend on this choice of columns."""
+    spec = context.spec
+    if context.legacy:
+        kinds = {name or spec.text_field: kind for name, kind in kinds.items()}
+        return file.replace(field=fields.choose_field(context, file, kinds))
+    ignored = _removed_fields(spec)
+    kinds = {name: kind for name, kind in kinds.items() if key_of(name) not in map(key_of, ignored)}
+
+    @cache
+    def rows() -> list[Any]:
+        return [filters.without_paths(row, ignored) for row in sample()]
+
+    accounts = context.released == "accounting"
+    found = choose_columns(context, file, kinds, rows, find_all_columns if accounts else find_columns)
+    if isinstance(found, str) and not spec.keep_rows:
+        return file.replace(field=found)
+    columns = {"text": found} if isinstance(found, str) else asdict(found)
+    reading = RowReading.model_validate(reading_of(columns | {"keep": spec.keep_rows, "ignored": ignored}, file.format))
+    _check_conditions(reading.rows, reading.keep, rows)
+    return file.replace(reading=review(context, file, reading, rows(), is_new=True) if accounts else reading)
 
 
 def _keep_sample(context: Context, file: DataFile, rows: list[Any]) -> None:

@@ -5,9 +5,8 @@ from __future__ import annotations
 import re
 import string
 from collections.abc import Sequence
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
-from geo_diloco.data.sources.files import Columns
 from geo_diloco.data.sources.rows.messages import (
     by_key,
     first_of,
@@ -93,10 +92,9 @@ def _number(answer: Any) -> int | None:
     return int(text) if re.fullmatch(r"-?[0-9]{1,4}", text) else None
 
 
-def first_number(columns: Columns, rows: Sequence[Any]) -> int | None:
+def first_number(columns: Sequence[str], answer_path: str, rows: Sequence[Any]) -> Literal[0, 1] | None:
     """Return the number of the first option if the answers are positions, or None if they are labels or texts."""
-    assert columns.options is not None
-    answered = [(options_of(row, columns.options), lookup(row, columns.answer or "")) for row in rows]
+    answered = [(options_of(row, columns), lookup(row, answer_path)) for row in rows]
     given = [(options, answer) for options, answer in answered if options and not is_blank(answer)]
     answered = [(options, answer) for options, answer in given if _number(answer) is not None]
     if len(answered) <= 0.8 * len(given):  # a few other values are reported when their rows are read
@@ -110,8 +108,8 @@ def first_number(columns: Columns, rows: Sequence[Any]) -> int | None:
     if all(is_named) and not (has_integers and all(is_position)):
         return None
     reaches_length = any(number == len(options) for number, (options, _) in zip(numbers, answered, strict=True))
-    has_numbered_columns = columns.options[0].endswith("1") and len(columns.options) > 1
-    return int(0 not in numbers and (reaches_length or has_numbered_columns))
+    has_numbered_columns = columns[0].endswith("1") and len(columns) > 1
+    return 1 if 0 not in numbers and (reaches_length or has_numbered_columns) else 0
 
 
 def _named(options: Sequence[Option], answer: Any) -> Option | None:

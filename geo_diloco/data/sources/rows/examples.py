@@ -12,7 +12,7 @@ from geo_diloco.data.sources.advice import Alternative
 from geo_diloco.data.sources.fields import is_metadata_name, record_of
 from geo_diloco.data.sources.files import RECORD_BYTES_MAX, Conversation, CorpusRecord, RowReading
 from geo_diloco.data.sources.rows import filters
-from geo_diloco.data.sources.rows.columns import MEDIA_NAMES, ColumnReader
+from geo_diloco.data.sources.rows.columns import MEDIA_NAMES, OPTIONAL_NAMES, ColumnReader
 from geo_diloco.data.sources.rows.conversations import DISCORD_NOTICE, Said, conversations, fields_among, placed
 from geo_diloco.data.sources.rows.messages import Message, is_blank, key_of, with_calls_joined
 from geo_diloco.data.sources.rows.paths import first_key
@@ -72,7 +72,8 @@ def used_columns(reading: RowReading, names: Iterable[str]) -> list[str]:
         used |= {name for group in fields_among(tuple(names)) for name in group}
     has_columns = rows.messages_field is not None or rows.prompt_field is not None
     uses_all = rows.messages_field == "" or (rows.best is not None and "." not in rows.best)
-    return [name for name in names if uses_all or name in used or (has_columns and key_of(name) in MEDIA_NAMES)]
+    optional = OPTIONAL_NAMES if reading.is_lenient else MEDIA_NAMES
+    return [name for name in names if uses_all or name in used or (has_columns and key_of(name) in optional)]
 
 
 class RowReader:
@@ -86,7 +87,7 @@ class RowReader:
         self._prompt = _Template(rows.prompt)
         self._answer = _Template(rows.answer)
         self._text = _Template(rows.text)
-        self._columns = ColumnReader(rows, reading.ignored)
+        self._columns = ColumnReader(reading)
 
     def records(self, row: Any) -> list[CorpusRecord]:
         """Return at least one record. An empty one stands for an example that is blank or not kept."""
@@ -129,7 +130,7 @@ class RowReader:
         if rows.text_field is None:
             record = self._chat(self.system(scope), self._columns.conversation(scope))
         else:
-            record = record_of(scope.find(keys_of(rows.text_field)), rows.text_field)
+            record = record_of(self._columns.find(scope, keys_of(rows.text_field)), rows.text_field)
             record = self._document(record.content) if isinstance(record.content, str) else self._ids(record, scope)
         if record is EMPTY:
             self._check_form(scope.levels[-1])
@@ -215,7 +216,8 @@ class RowReader:
 
     def _chat(self, system: str, conversation: dict[str, Any]) -> CorpusRecord:
         turns: list[Message] = conversation["messages"]
-        if not turns or any(each["role"] == "user" and not each["content"].strip() for each in turns):
+        has_blank_question = any(each["role"] == "user" and not each["content"].strip() for each in turns)
+        if not turns or (has_blank_question and not self._reading.is_lenient):
             return EMPTY
         if self._rows.end_tokens:
             for turn in turns:
