@@ -150,23 +150,19 @@ def _decompressor(stream: Any, compression: Compression) -> Any:
 def decompressed_size(stream: IO[bytes], compression: Compression, size: int, sample: int, *, is_released: bool) -> int:
     """Exact for a small file; otherwise extrapolated from the first `sample` stored bytes.
 
-    The estimate depends on the decompressor. A run that `is_released` stores no list of files, so it needs its own.
+    A run that `is_released` stores no list of files, so its estimate must stay. It counts zstd in steps of 64 KiB.
     """
-    source, total = _Borrowed(stream.read), 0
-    if is_released and compression == "zstd":
-        import pyarrow
-
-        opened = pyarrow.CompressedInputStream(source, "zstd")
-    else:
-        opened = _decompressor(source, compression)
-    with opened as content:
-        while True:
-            before = source.count
-            if not (chunk := content.read(1 << 16)):
-                return total
-            if size > 2 * sample and source.count > before >= sample:
+    source = _Borrowed(stream.read)
+    step = 1 << 16 if is_released and compression == "zstd" else 1
+    total = before = 0
+    with _decompressor(source, compression) as content:
+        while chunk := content.read(1 << 16):
+            after = min(size, -(-source.count // step) * step)
+            if size > 2 * sample and after > before >= sample:
                 return total * size // before
             total += len(chunk)
+            before = after
+    return total
 
 
 def _temporary_copy(stream: IO[bytes], first: bytes = b"") -> IO[bytes]:

@@ -1,13 +1,17 @@
 """A stored list of files gives the records that it gave to the release that wrote it."""
 
+import io
 import json
+import random
 from contextlib import closing
 
+import pyarrow as pa
 import pytest
+import zstandard
 
 from geo_diloco.data.chunks import compress
 from geo_diloco.data.index import FileList
-from geo_diloco.data.sources import Location, Reader
+from geo_diloco.data.sources import Location, Reader, streams
 from geo_diloco.errors import DataError
 from tests.support.corpora import jsonl, parquet
 
@@ -73,3 +77,15 @@ def test_a_stored_text_keeps_its_cuts(tmp_path, field, second):
 def test_malformed_columns_are_refused(tmp_path, columns):
     with pytest.raises(DataError, match="can't be read"):
         stored_records(tmp_path, b"{}", format="jsonl", columns=columns)
+
+
+def test_a_run_without_a_list_keeps_the_estimate_that_pyarrow_gave(monkeypatch):
+    data = zstandard.compress(random.Random(0).randbytes(700_000).hex().encode())
+
+    def estimate(*, is_released):
+        return streams.decompressed_size(io.BytesIO(data), "zstd", len(data), 1 << 18, is_released=is_released)
+
+    kept = estimate(is_released=True)
+    assert kept != estimate(is_released=False)
+    monkeypatch.setattr(streams, "_decompressor", pa.CompressedInputStream)
+    assert kept == estimate(is_released=False)
