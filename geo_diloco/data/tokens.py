@@ -3,6 +3,9 @@
 Without a corpus index, a hash of a document's name decides its share, so the same file falls into the same share on
 every machine. A share is cut into sequences, which are visited in a seeded order: `TokenStream` is a pure function of
 (share, pass number, cursor), and the cursor counts tokens.
+
+The readers of `sources.formats` would change these streams: they give no line numbers, which name the documents here,
+and they drop a text that is only white space (`test_a_row_of_white_space_is_a_document`).
 """
 
 from __future__ import annotations

@@ -145,6 +145,12 @@ def test_jsonl_rows_are_documents_and_blank_lines_are_not(tmp_path: Path) -> Non
     assert found == {"rows.jsonl#0": b"row 0", "rows.jsonl#2": b"row 1", "rows.jsonl#4": b"row 2"}
 
 
+def test_a_row_of_white_space_is_a_document(tmp_path):
+    (tmp_path / "rows.jsonl").write_text('{"text": " "}\n')
+    pyarrow.parquet.write_table(pyarrow.table({"text": [" "]}), tmp_path / "rows.parquet")
+    assert [each.read() for each in documents(make_spec(tmp_path))] == [b" ", b" "]
+
+
 @pytest.mark.parametrize("line", ["{broken", '{"other": "x"}', '{"text": 7}', "[]"])
 def test_a_bad_jsonl_row_is_named_by_file_and_line(tmp_path: Path, line: str) -> None:
     (tmp_path / "rows.jsonl").write_text('{"text": "fine"}\n' + line + "\n", "utf-8")

@@ -188,7 +188,10 @@ def _is_header(names: list[str]) -> bool:
 
 
 def _with_header(context: Context, file: DataFile, head: bytes) -> tuple[DataFile, list[str]]:
-    """Find the header: the first row that names the text column and is wider than all above it, else the first row."""
+    """Find the header: the first row that names the text column and is wider than all above it, else the first row.
+
+    `csv.Sniffer` finds no header's place, and no delimiter below a title (`titled.csv` in `test_unusual_rows`).
+    """
     candidates = []
     headed = False
     offset, widths = 0, dict.fromkeys(_DELIMITERS, 0)

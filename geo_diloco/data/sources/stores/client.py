@@ -1,4 +1,8 @@
-"""A blocking HTTP client with an address guard, and seekable files on top of it."""
+"""A blocking HTTP client with an address guard, and seekable files on top of it.
+
+fsspec's files can't seek on a server that ignores ranges (`test_http`). `HfFileSystem` uses the process's one HTTP
+client, so it can't guard the addresses of one source alone.
+"""
 
 from __future__ import annotations
 

@@ -164,6 +164,7 @@ SMALL = {
     "one.json": (b'{"authors":[{"name":"x"}],"text":"a"}', ["a"]),
     "unquoted.tsv": (b'id\ttext\n1\t"So\n2\tit "is" so"\n', ['"So', 'it "is" so"']),
     "commas.csv": (b"text\na, b\nc\n", ["a, b", "c"]),
+    "titled.csv": (b"Prices, March\nid;text\n1;Pears, ripe\n2;Nails, long\n", ["Pears, ripe", "Nails, long"]),
     "padded.csv": (b'id, text\n1, "a, b"\n', ["a, b"]),
 }
 
