@@ -70,8 +70,6 @@ class Register(_RelayMessage):
     """Where machines on the server's own network can reach it."""
     proof: Annotated[str, Field(pattern=r"^[0-9a-f]{64}$")]
     signature: Annotated[str, Field(pattern=r"^[0-9a-f]{128}$")]
-    fills_cache: bool = False
-    """Whether the server answers `Wanted`. A relay serves runs of any wire version."""
 
     @classmethod
     def create(
@@ -79,15 +77,7 @@ class Register(_RelayMessage):
     ) -> Register:
         proof = _proof(secret, nonce, identity.peer_id, run, process, local)
         signature = identity.sign(_signed_text(proof))
-        return cls(
-            peer=identity.peer_id,
-            run=run,
-            process=process,
-            local=local,
-            proof=proof,
-            signature=signature,
-            fills_cache=True,
-        )
+        return cls(peer=identity.peer_id, run=run, process=process, local=local, proof=proof, signature=signature)
 
     def knows(self, secret: str, nonce: str) -> bool:
         return hmac.compare_digest(self.proof, _proof(secret, nonce, self.peer, self.run, self.process, self.local))

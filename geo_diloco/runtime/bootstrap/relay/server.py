@@ -13,7 +13,7 @@ import socket
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, nullcontext, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
 
 from geo_diloco.errors import RemoteProtocolError
@@ -175,7 +175,7 @@ class RelayServer:
         run.registrations += 1
         on_admitted()
         try:
-            with self.cache.serving(route, channel.send, run.traffic) if claim.fills_cache else nullcontext():
+            with self.cache.serving(route, channel.send, run.traffic):
                 await self._answer_pings(server)
         except EOFError:
             if self._servers.get(route) is server:
