@@ -95,6 +95,11 @@ def has_adaptive_budget(rules: RunRules) -> bool:
     return rules.keeps_quality and rules.adaptive is not None and bool(rules.adaptive.tokens)
 
 
+def keeps_last_plan(rules: RunRules) -> bool:
+    """Return whether the run was planned by other rules than `planning/rules/` has, so that it no longer adapts."""
+    return rules.is_from_scratch and not rules.plans_for_usual_fleet
+
+
 def closing_codec(codec: CodecSpec) -> CodecSpec:
     """Return the codec that closing rounds use in place of this one."""
     return CLOSING_CODEC if codec.name == "sparse" else codec
@@ -162,5 +167,4 @@ def planned_weight_decay(rules: RunRules) -> float | None:
     The outer step lengthens the decay along with the rest of a delta. A run from scratch that does not plan for its
     usual fleet undoes that.
     """
-    undoes_outer_step = rules.is_from_scratch and not rules.plans_for_usual_fleet
-    return rules.inner.weight_decay * (1 - rules.outer.mu) if undoes_outer_step else None
+    return rules.inner.weight_decay * (1 - rules.outer.mu) if keeps_last_plan(rules) else None

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection
+from dataclasses import replace
 from math import sqrt
 
 from geo_diloco.manifest import LoraSpec, MonoMs
@@ -10,7 +11,7 @@ from geo_diloco.planning.rules.budget import BudgetKeeper
 from geo_diloco.planning.rules.fitting import QualityRun
 from geo_diloco.planning.rules.quality import Costs, equal_learners, outer_momentum
 from geo_diloco.planning.rules.schedule import USUAL_SPARSE_COSTS, Job, Schedule
-from geo_diloco.planning.rules.sharing import GAIN_LEARNERS_MAX
+from geo_diloco.planning.rules.sharing import GAIN_LEARNERS_MAX, first_beta, manifest_plan, rounded
 from geo_diloco.protocol.plan import FleetPlan
 from geo_diloco.protocol.syncer.fleet import FleetView
 from geo_diloco.protocol.syncer.timing import MergeTiming
@@ -51,7 +52,13 @@ class FineTune(QualityRun):
     ) -> FleetPlan:
         learners = round(equal_learners(steps))
         mu = outer_momentum(min(learners, GAIN_LEARNERS_MAX), self.rules, plan, timing)
-        return self._with_momenta_of(plan, len(speeds), learners, mu)
+        own = manifest_plan(self.rules)
+        return replace(
+            plan,
+            betas=(rounded(first_beta(own.betas[0], learners)), own.betas[1]),
+            merge="mean" if len(speeds) > 1 else own.merge,
+            mu=rounded(mu),
+        )
 
 
 def adapter_rate(steps: float, parameters: int) -> float:

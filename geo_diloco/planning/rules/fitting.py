@@ -11,7 +11,7 @@ from typing import ClassVar
 from geo_diloco.manifest import PeerId
 from geo_diloco.planning.rules.kind import RunKind
 from geo_diloco.planning.rules.quality import Costs, FleetShape, FleetSize, shape_of
-from geo_diloco.planning.rules.sharing import TOLERANCE, first_beta, manifest_plan, rounded, split_step, with_resting
+from geo_diloco.planning.rules.sharing import TOLERANCE, manifest_plan, split_step, with_resting
 from geo_diloco.protocol.plan import FleetPlan, OwnBatch
 from geo_diloco.protocol.syncer.timing import ON_TIME, MergeTiming
 
@@ -60,16 +60,6 @@ class QualityRun(RunKind):
         self, plan: FleetPlan, speeds: Collection[float], steps: Collection[int], timing: MergeTiming
     ) -> FleetPlan:
         """Return the plan with the merge rule and the momenta for learners of these speeds and steps in tokens."""
-
-    def _with_momenta_of(self, plan: FleetPlan, present: int, learners: int, mu: float) -> FleetPlan:
-        """The `present` learners are worth as many equal ones as `learners`."""
-        own = manifest_plan(self.rules)
-        return replace(
-            plan,
-            betas=(rounded(first_beta(own.betas[0], learners)), own.betas[1]),
-            merge="mean" if present > 1 else own.merge,
-            mu=rounded(mu),
-        )
 
     def planned_tokens(self, plan: FleetPlan) -> int:
         return plan.step_samples or self.rules.tokens_per_step

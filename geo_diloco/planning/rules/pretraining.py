@@ -99,11 +99,6 @@ class Pretraining(QualityRun):
         return replace(plan, merge="mean") if len(speeds) > 1 else plan
 
 
-class PretrainingKeeper(BudgetKeeper):
-    def _longest_warmup(self, own_steps: int, shape: FleetShape) -> float:
-        return WARMUP_SHARE_MAX * shape.steps
-
-
 class _Sample(NamedTuple):
     """What the usual fleet is the mean of. The first fields are those of a `FleetShape`."""
 
@@ -135,7 +130,7 @@ def is_interval_known(fleet: FleetView) -> bool:
     return fleet.num_commits >= FIRST_SWEEPS * fleet.rules.sync.num_fragments
 
 
-class _UsualFleetKeeper(PretrainingKeeper):
+class _UsualFleetKeeper(BudgetKeeper):
     """Fits the budget, the rate and the momenta to the fleet that has trained the recent tokens.
 
     A quiet spell trains few tokens, so it hardly changes that fleet. It shortens the outer step instead: each token
@@ -156,6 +151,9 @@ class _UsualFleetKeeper(PretrainingKeeper):
 
     def learners(self, present: int) -> int:
         return present if self._usual is None else max(present, round(self._usual.learners))
+
+    def _longest_warmup(self, own_steps: int, shape: FleetShape) -> float:
+        return WARMUP_SHARE_MAX * shape.steps
 
     def _planned_shape(self, plan: FleetPlan, fleet: FleetView, present: FleetShape) -> FleetShape:
         sample = _sample_of(plan, fleet, present)

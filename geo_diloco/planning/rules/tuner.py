@@ -21,7 +21,7 @@ from geo_diloco.planning.rules.schedule import Job, Schedule, best_schedule, sch
 from geo_diloco.planning.rules.sharing import manifest_plan, with_resting
 from geo_diloco.protocol.events import PlanProposed
 from geo_diloco.protocol.peer import PeerMachine
-from geo_diloco.protocol.plan import FleetPlan, rules_with_plan
+from geo_diloco.protocol.plan import FleetPlan, keeps_last_plan, rules_with_plan
 from geo_diloco.protocol.syncer.fleet import FleetView, LearnerView
 from geo_diloco.protocol.syncer.pacing import SWEEP_COMMITS_MIN
 
@@ -115,7 +115,7 @@ class _TermTuner:
         if (sized := kind.with_workload(current, fleet)) != current:
             return _with_first_interval(sized, kind_of(rules_with_plan(rules, sized)), fleet, max(1, len(learners)))
         self.keeper.observe(fleet)
-        if not learners or rules.adaptive is None:
+        if not learners or rules.adaptive is None or keeps_last_plan(rules):
             return with_resting(current, ())
         if (last := kind.last_plan(current, fleet, len(learners))) is not None:
             return last

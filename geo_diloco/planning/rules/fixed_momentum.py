@@ -1,45 +1,24 @@
-"""The frozen rules of stored runs whose manifests lack today's settings, so that they keep their plans."""
+"""The rules of a run whose `[adaptive]` does not list `mu`, as from `init --factory` (docs/design/planning.md)."""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 from dataclasses import replace
-from math import ceil, sqrt
+from math import ceil
 from statistics import median_low
 
-from geo_diloco.manifest import MonoMs, PeerId
-from geo_diloco.planning.rules.budget import BudgetKeeper, Wish, differs
+from geo_diloco.manifest import PeerId
 from geo_diloco.planning.rules.kind import RunKind
-from geo_diloco.planning.rules.pretraining import (
-    Pretraining,
-    PretrainingKeeper,
-    is_interval_known,
-    pretraining_momentum,
-    wide_step_factor,
-)
-from geo_diloco.planning.rules.quality import Costs, FleetShape, equal_learners
-from geo_diloco.planning.rules.schedule import LOAD_MAX, SparseCosts
-from geo_diloco.planning.rules.sharing import (
-    GAIN_LEARNERS_MAX,
-    INTERVAL_MIN,
-    first_beta,
-    manifest_plan,
-    rounded,
-    split_step,
-)
+from geo_diloco.planning.rules.sharing import GAIN_LEARNERS_MAX, first_beta, manifest_plan, rounded, split_step
 from geo_diloco.protocol.plan import FleetPlan, OwnBatch
-from geo_diloco.protocol.syncer.fleet import FleetView
 from geo_diloco.protocol.syncer.timing import ON_TIME, MergeTiming
 
 MEAN_GAIN_POWER = 0.4
 RDA_GAIN_POWER = -0.25
-OWN_RATE_STEPS = 24
-"""From this interval on, the other learners do not raise a learner's rate."""
-RATE_CHANGE_MIN = 1.15
 
 
-class ReleasedRun(RunKind):
-    """A stored fine-tune or run from scratch whose manifest has no `adaptive.mu`.
+class FixedMomentumRun(RunKind):
+    """It keeps its budget and its outer momentum, so the rates follow the number of learners instead.
 
     Without any adaptive setting but the interval and the codecs, the plan has the manifest's step and rates.
     """
@@ -91,44 +70,3 @@ def _gain_factor(learners: float, *, is_mean: bool) -> float:
     The mean of several deltas is shorter than each of them, while RDA stretches their noise back to full length.
     """
     return float(min(learners, GAIN_LEARNERS_MAX) ** (MEAN_GAIN_POWER if is_mean else RDA_GAIN_POWER))
-
-
-class ReleasedPretraining(Pretraining):
-    """A run from scratch without `USUAL_FLEET_ASSET`. It plans for the learners that are present, and stays dense."""
-
-    costs = Costs(merge=3.5, power=0.5, sparse=SparseCosts(up=3.5, down=3.5, both=4.0))
-    sparse_costs = costs.sparse
-    upload_load_max = LOAD_MAX
-
-    def keeper(self, fleet: FleetView, settled_at: MonoMs) -> BudgetKeeper:
-        return _PresentFleetKeeper(fleet, settled_at, self.costs)
-
-    def _lacks_budget(self) -> bool:
-        return self.rules.is_open_ended
-
-    def _with_momenta(
-        self, plan: FleetPlan, speeds: Collection[float], steps: Collection[int], timing: MergeTiming
-    ) -> FleetPlan:
-        learners = round(equal_learners(speeds))
-        mu = pretraining_momentum(min(learners, GAIN_LEARNERS_MAX), self.rules, plan, timing)
-        return self._with_momenta_of(plan, len(speeds), learners, mu)
-
-
-class _PresentFleetKeeper(PretrainingKeeper):
-    def __init__(self, fleet: FleetView, settled_at: MonoMs, costs: Costs) -> None:
-        super().__init__(fleet, settled_at, costs)
-        self._rate = Wish(sweeps=0)
-
-    def _with_rates(
-        self, plan: FleetPlan, fleet: FleetView, shape: FleetShape, now: MonoMs, *, is_rescaled: bool
-    ) -> FleetPlan:
-        rate = self._learning_rate(plan, fleet.rules, _rate_factor(fleet, shape))
-        is_wrong = not is_rescaled and differs(rate, plan.learning_rate, RATE_CHANGE_MIN)
-        is_due = self._rate.is_due(is_wrong, fleet, now)
-        return replace(plan, learning_rate=rate) if is_rescaled or is_due else plan
-
-
-def _rate_factor(fleet: FleetView, shape: FleetShape) -> float:
-    rules = fleet.rules
-    interval = rules.sync.interval_steps if is_interval_known(fleet) else INTERVAL_MIN
-    return min(wide_step_factor(rules, shape, OWN_RATE_STEPS / interval), sqrt(GAIN_LEARNERS_MAX))
