@@ -57,6 +57,7 @@ from geo_diloco.manifest import (
 from geo_diloco.manifest.codec_defaults import with_codec_defaults
 from geo_diloco.manifest.codecs import CODEC_NAMES_TEXT, DENSITY_MAX, DENSITY_MIN
 from geo_diloco.manifest.templates import PATH_KEYS_MAX, SYNTAX, parse_template
+from geo_diloco.migrations.plans import with_plan_fields
 from geo_diloco.protocol.amendments import AMENDABLE
 
 _COUNT_MAX = 1 << 62
@@ -65,6 +66,7 @@ _SHARE = {"ge": 0.0, "le": 1.0}
 _NOT_EMPTY = {"min_length": 1, "max_length": 4096}
 _ASSET_NAME = r"^[a-z]{1,20}(/[A-Za-z0-9_][A-Za-z0-9_.-]{0,99}){1,2}$"
 _STORES_ANY_NAME = sys.platform not in ("win32", "darwin")
+_SET_BY_START = ("founder", "nonce", "wire_version", "assets", "tls", "token_key", "plans_for_usual_fleet")
 LABELS_MAX = 4096
 DESCRIPTIONS_MAX = 1024
 _TEMPLATES = ("system", "prompt", "answer", "text")
@@ -312,12 +314,13 @@ def manifest_from_bytes(canonical: bytes, *, is_new: bool = False) -> RunManifes
     tls, token_key = values.pop("tls", False) is True, values.pop("token_key", "")
     if not isinstance(token_key, str) or not re.fullmatch(r"([0-9a-f]{64})?", token_key):
         raise ManifestError(f"{source}: token_key = {shown(token_key)}; allowed are 64 hexadecimal digits")
+    plans_for_usual_fleet = values.pop("plans_for_usual_fleet", False) is True
     manifest = dataclasses.replace(_from_values(values | {"codec": legs}, source=source, founded=True), assets=assets)
     manifest = dataclasses.replace(manifest, founder=PeerId(str(identity["founder"])), nonce=str(identity["nonce"]))
-    manifest = dataclasses.replace(manifest, tls=tls, token_key=token_key)
+    manifest = dataclasses.replace(manifest, tls=tls, token_key=token_key, plans_for_usual_fleet=plans_for_usual_fleet)
     if manifest.canonical_bytes() != canonical:
         raise ManifestError(f"{source}: not in canonical form; fetch it again, or from another peer")
-    return manifest
+    return with_plan_fields(manifest)
 
 
 class _Asset(BaseModel):
@@ -362,12 +365,12 @@ def changed_manifest(base: RunManifest, changes: Mapping[str, Any], *, source: s
 
     `changes` is nested by section like a manifest file, except that `[codec.up]` is written `codec_up`.
     """
-    values = stored_form(dataclasses.replace(base, assets=(), data=dataclasses.replace(base.data, leased_shares=0)))
+    values = stored_form(dataclasses.replace(base, data=dataclasses.replace(base.data, leased_shares=0)))
     for section, given in changes.items():
         if section in ("codec_up", "codec_down") and given.get("name", "sparse") != "sparse":
             values[section].pop("density", None)
         values[section] = values.get(section, {}) | given if isinstance(given, Mapping) else given
-    for key in ("founder", "nonce", "wire_version", "tls", "token_key"):
+    for key in _SET_BY_START:
         values.pop(key, None)
     legs = {leg: values.pop(f"codec_{leg}") for leg in _LEGS}
     changed = _from_values(values | {"codec": legs}, source=source, founded=bool(base.founder))
@@ -386,7 +389,7 @@ def template_text(manifest: RunManifest) -> str:
 
 
 def _from_values(values: Mapping[str, Any], *, source: str, founded: bool) -> RunManifest:
-    for key in ("founder", "nonce", "wire_version", "assets", "tls", "token_key"):
+    for key in _SET_BY_START:
         if key in values:
             raise ManifestError(f"{source}: {key} = {shown(values[key])}; remove this key, because `start` sets it")
     try:

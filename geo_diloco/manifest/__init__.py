@@ -544,7 +544,7 @@ class AdaptiveSpec:
     eta: float | None = _adaptive("outer")
     mu: float | None = _adaptive("outer")
     tokens: int | None = _adaptive("stop")
-    """One machine's budget, which a fleet lengthens. `start` replaces it by `BUDGET_ASSET`."""
+    """One machine's budget, which a fleet lengthens."""
     codec_up: DenseCodecName | None = _adaptive("")  # noqa: RUF009
     codec_down: DenseCodecName | None = _adaptive("")  # noqa: RUF009
     """The names of the manifest's codecs, which the run replaces by `sparse` while its links are too slow for them."""
@@ -558,11 +558,6 @@ class AdaptiveSpec:
         """Whether nothing adapts but the interval and the codecs, which then follow the links alone."""
         return {"interval_steps", "codec_up", "codec_down"}.issuperset(self.names())
 
-
-BUDGET_ASSET = "plan/adaptive-budget"
-"""Marks a founded run whose budget adapts."""
-USUAL_FLEET_ASSET = "plan/usual-fleet"
-"""Marks a founded run from scratch that plans for its usual fleet. A stored one without it keeps its rules."""
 
 ADAPTIVE_SECTIONS: dict[str, str] = {
     each.name: each.metadata["section"] for each in dataclasses.fields(AdaptiveSpec) if each.metadata["section"]
@@ -627,6 +622,23 @@ class RunManifest:
     """The settings that follow the number and speed of the learners. Written by `init`."""
     script: ScriptSpec | None = field(default=None, metadata=OPTIONAL)
     """The metric and the length of a run from `init --script`."""
+    plans_for_usual_fleet: bool = field(default=False, metadata=OPTIONAL, repr=False)
+    """Written by `start` for a run from scratch. A stored one without it keeps its last plan."""
+
+    _stored_bytes = b""  # not a field, so a changed copy does not inherit it
+
+    def stored_as(self, canonical: bytes) -> RunManifest:
+        """Keep the run's id when a stored manifest is converted. Scripts do not need this.
+
+        Args:
+            canonical: The bytes from which this manifest was converted.
+
+        Returns:
+            An equal manifest whose `canonical_bytes` are these.
+        """
+        manifest = dataclasses.replace(self)
+        object.__setattr__(manifest, "_stored_bytes", canonical)
+        return manifest
 
     def canonical_bytes(self) -> bytes:
         """Serialise the manifest in the only form that is hashed or sent.
@@ -634,6 +646,8 @@ class RunManifest:
         Returns:
             UTF-8 JSON with sorted keys and no spaces.
         """
+        if self._stored_bytes:
+            return self._stored_bytes
         return json.dumps(stored_form(self), sort_keys=True, separators=(",", ":"), ensure_ascii=True).encode()
 
     def run_id(self) -> RunId:
@@ -652,7 +666,7 @@ class RunManifest:
         """
         keeps_quality = self.script is None and self.adaptive is not None and self.adaptive.mu is not None
         is_from_scratch = keeps_quality and self.model.is_pretraining
-        has_new_plan = not self.founder or any(asset.name == USUAL_FLEET_ASSET for asset in self.assets)
+        has_new_plan = not self.founder or self.plans_for_usual_fleet
         return RunRules(
             inner=self.inner,
             sync=self.sync,
@@ -685,8 +699,6 @@ class RunManifest:
         values = {name: getattr(getattr(self, section), name) for name, section in ADAPTIVE_SECTIONS.items()}
         values |= {"codec_up": self.codec_up.name, "codec_down": self.codec_down.name}
         kept = {name: values[name] for name in self.adaptive.names() if values[name] == getattr(self.adaptive, name)}
-        if any(asset.name == BUDGET_ASSET for asset in self.assets):
-            kept["tokens"] = self.stop.tokens
         return AdaptiveSpec(**kept) if kept else None
 
 

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import re
 from typing import Any
+
+_LIMITED_NAME = re.compile(r"(.*) \[machines: ([1-9][0-9]{0,3})\]")
 
 
 def upgrade_invite(fields: dict[str, Any]) -> None:
@@ -10,3 +13,9 @@ def upgrade_invite(fields: dict[str, Any]) -> None:
     fields.pop("relay", None)
     if isinstance(tls := fields.get("tls"), dict):
         fields.update(tls=True, public_url=tls.get("public_url", ""))
+
+
+def split_limited_name(name: str) -> tuple[str, int]:
+    """Return a grant's name and the limit on machines that once ended it, or 0."""
+    limited = _LIMITED_NAME.fullmatch(name)
+    return (name, 0) if limited is None else (limited[1], int(limited[2]))

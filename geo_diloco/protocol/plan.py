@@ -42,6 +42,13 @@ class OwnBatch(NamedTuple):
     batch_size: int
 
 
+class OwnStep(NamedTuple):
+    """Such a learner's step in tokens."""
+
+    peer: PeerId
+    tokens: int
+
+
 @dataclass(frozen=True, kw_only=True, slots=True)
 class FleetPlan:
     """The values of the adaptive settings, named as in the manifest."""
@@ -49,10 +56,9 @@ class FleetPlan:
     batch_size: int
     """The sequences in one step of each learner that `own_batches` does not list."""
     own_batches: tuple[OwnBatch, ...]
-    """A plan with `step_samples` in tokens lists each of these learners twice: in sequences, and then in tokens.
-
-    Stored chains have this form. A learner whose step is 0 rests.
-    """
+    """A learner whose step is 0 rests."""
+    own_steps: tuple[OwnStep, ...] = field(default=(), metadata=OPTIONAL, repr=False)
+    """The steps in tokens that differ from `step_samples`."""
     learning_rate: float
     betas: tuple[float, float]
     warmup_steps: int
@@ -72,13 +78,8 @@ class FleetPlan:
     def batch_size_of(self, peer: PeerId) -> int:
         return next((each.batch_size for each in self.own_batches if each.peer == peer), self.batch_size)
 
-    @property
-    def own_tokens(self) -> dict[PeerId, int]:
-        """The steps of the listed learners that train. Requires a plan with `step_samples` in tokens."""
-        return {each.peer: each.batch_size for each in self.own_batches if each.batch_size}
-
     def step_tokens_of(self, peer: PeerId) -> int:
-        return self.own_tokens.get(peer, self.step_samples)
+        return next((each.tokens for each in self.own_steps if each.peer == peer), self.step_samples)
 
     @property
     def resting(self) -> frozenset[PeerId]:
@@ -107,7 +108,7 @@ def closing_codec(codec: CodecSpec) -> CodecSpec:
 
 def is_valid(plan: FleetPlan) -> bool:
     """Return whether every peer can follow the plan. It need not be a good one."""
-    sizes = [plan.batch_size, *(each.batch_size for each in plan.own_batches)]
+    sizes = [plan.batch_size, *(size for _, size in (*plan.own_batches, *plan.own_steps))]
     momenta = [*plan.betas, plan.mu or 0.0]
     return (
         all(0 <= count <= SAMPLES_MAX for count in (*sizes, plan.warmup_steps, plan.budget, plan.step_samples))

@@ -56,6 +56,7 @@ def test_every_field_is_part_of_the_run_id(field: str) -> None:
         "script": ScriptSpec(),
         "adaptive": AdaptiveSpec(batch_size=8),
         "tls": True,
+        "plans_for_usual_fleet": True,
         "token_key": "ef" * 32,
         "sync": SyncSpec(quorum=2),
         "outer": OuterSpec(mu=0.9),

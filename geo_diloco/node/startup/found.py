@@ -29,8 +29,6 @@ from geo_diloco.config import (
 from geo_diloco.errors import BlobError, ConfigError, DigestMismatch, LayoutError, RunDirError
 from geo_diloco.learner.evaluation.cost import is_large
 from geo_diloco.manifest import (
-    BUDGET_ASSET,
-    USUAL_FLEET_ASSET,
     BranchId,
     Digest,
     FragmentId,
@@ -187,7 +185,7 @@ def _complete_manifest(
         check_resources(manifest, layout, "syncer", config, run_dir.root, allocated_bytes=allocated)
         check_kept_room(manifest, layout, config, run_dir.root)
         manifest = prepare_corpus(manifest, store, config.data_dir, log, model if runs_model else None, journals)
-    manifest = _store_plan_marks(manifest, store.root)
+    manifest = _with_plan_fields(manifest)
     owner = Identity.load_or_create(run_dir.key)
     manifest = replace(manifest, assets=store.register(), founder=owner.peer_id, nonce=secrets.token_hex(16))
     token = derive_token(owner, manifest.nonce, 0)
@@ -197,19 +195,12 @@ def _complete_manifest(
     return manifest, model, layout, allocated
 
 
-def _store_plan_marks(manifest: RunManifest, assets: Path) -> RunManifest:
-    """Write the assets that tell the syncer how to plan. `BUDGET_ASSET` takes the place of `adaptive.tokens`."""
-    if manifest.adaptive is None:
-        return manifest
-    marks: dict[str, bytes] = {}
-    if has_adaptive_budget(manifest.rules()):
-        marks[BUDGET_ASSET] = b"stop.tokens is one machine's budget, which a fleet lengthens.\n"
-    if manifest.rules().is_from_scratch:
-        marks[USUAL_FLEET_ASSET] = b"The plan is for the learners that usually train.\n"
-    for name, text in marks.items():
-        (assets / name).parent.mkdir(exist_ok=True)
-        (assets / name).write_bytes(text)
-    return replace(manifest, adaptive=replace(manifest.adaptive, tokens=None))
+def _with_plan_fields(manifest: RunManifest) -> RunManifest:
+    """Say how the syncer plans. `adaptive.tokens` stays only if the budget adapts."""
+    rules = manifest.rules()
+    if manifest.adaptive is not None and not has_adaptive_budget(rules):
+        manifest = replace(manifest, adaptive=replace(manifest.adaptive, tokens=None))
+    return replace(manifest, plans_for_usual_fleet=rules.is_from_scratch)
 
 
 def _check_is_free(run_dir: RunDir) -> None:

@@ -12,7 +12,7 @@ from geo_diloco.manifest import PeerId
 from geo_diloco.planning.rules.kind import RunKind
 from geo_diloco.planning.rules.quality import Costs, FleetShape, FleetSize, shape_of
 from geo_diloco.planning.rules.sharing import TOLERANCE, manifest_plan, split_step, with_resting
-from geo_diloco.protocol.plan import FleetPlan, OwnBatch
+from geo_diloco.protocol.plan import FleetPlan, OwnBatch, OwnStep
 from geo_diloco.protocol.syncer.timing import ON_TIME, MergeTiming
 
 ALIKE_FACTOR = 1.25
@@ -51,8 +51,13 @@ class QualityRun(RunKind):
 
         usual = median_low(tokens.values())
         unusual = {peer: count for peer, count in tokens.items() if count != usual}
-        steps = [OwnBatch(peer, size) for peer, count in unusual.items() for size in (sequences(count), count)]
-        plan = replace(plan, batch_size=sequences(usual), step_samples=usual, own_batches=tuple(steps))
+        plan = replace(
+            plan,
+            batch_size=sequences(usual),
+            own_batches=tuple(OwnBatch(peer, sequences(count)) for peer, count in unusual.items()),
+            step_samples=usual,
+            own_steps=tuple(OwnStep(peer, count) for peer, count in unusual.items()),
+        )
         return with_resting(plan, current.resting_in_order)
 
     @abstractmethod
@@ -67,10 +72,10 @@ class QualityRun(RunKind):
     def kept_steps(self, plan: FleetPlan, learners: int) -> float:
         if self.adaptive.batch_size is None or not plan.step_samples:
             return super().kept_steps(plan, learners)
-        tokens = plan.step_samples * learners + sum(each - plan.step_samples for each in plan.own_tokens.values())
+        tokens = plan.step_samples * learners + sum(each.tokens - plan.step_samples for each in plan.own_steps)
         return self.rules.tokens_per_step / max(1, tokens)
 
     def _with_taken_step(self, plan: FleetPlan, step_tokens: int) -> FleetPlan:
         if 0 < TOLERANCE * plan.step_samples < step_tokens:
-            return replace(plan, step_samples=step_tokens, own_batches=())
+            return replace(plan, step_samples=step_tokens, own_batches=(), own_steps=())
         return super()._with_taken_step(plan, step_tokens)

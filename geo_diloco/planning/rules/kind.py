@@ -154,7 +154,7 @@ class RunKind(ABC):
     def _with_taken_step(self, plan: FleetPlan, step_tokens: int) -> FleetPlan:
         """A device or a script may take larger steps than planned."""
         taken = round((self.adaptive.batch_size or 0) * step_tokens / max(1, self.rules.tokens_per_step))
-        return replace(plan, batch_size=taken, own_batches=()) if taken > plan.batch_size else plan
+        return replace(plan, batch_size=taken, own_batches=(), own_steps=()) if taken > plan.batch_size else plan
 
     def _overhead_steps_max(self, steps: float, learners: int) -> float:
         """Return the longest interval that saving the learners' time justifies, if each takes so many steps."""

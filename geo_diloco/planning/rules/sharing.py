@@ -75,7 +75,8 @@ def _step_share(rules: RunRules, speed_share: float) -> float:
 def with_resting(plan: FleetPlan, resting: Sequence[PeerId]) -> FleetPlan:
     """Return the plan in which exactly these learners rest, in order. One whose rest ends takes the usual step."""
     working = (each for each in plan.own_batches if each.batch_size and each.peer not in resting)
-    return replace(plan, own_batches=(*working, *(OwnBatch(peer, 0) for peer in resting)))
+    own_steps = tuple(each for each in plan.own_steps if each.peer not in resting)
+    return replace(plan, own_batches=(*working, *(OwnBatch(peer, 0) for peer in resting)), own_steps=own_steps)
 
 
 def first_beta(beta: float, learners: float) -> float:

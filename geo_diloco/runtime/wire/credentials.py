@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import base64
 import hashlib
-import re
 import secrets
 import struct
 from dataclasses import dataclass, replace
@@ -19,6 +18,7 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from geo_diloco.errors import InviteError, RemoteProtocolError
 from geo_diloco.manifest import PeerId, RunId
+from geo_diloco.migrations.invites import split_limited_name
 from geo_diloco.protocol.access import AccessRole
 from geo_diloco.runtime.wire.identity import Identity, verify
 
@@ -28,8 +28,8 @@ NAME_CHARACTERS_MAX = 64
 _TERMS = struct.Struct(">BII")
 """The binary layout of a grant's role, token generation and expiry."""
 INVITE_MACHINES_MAX = 9999
-_LIMITED_NAME = re.compile(r"(.*) \[machines: ([1-9][0-9]{0,3})\]")
-"""A limit on machines is encoded as the end of the name, which the invite's signature covers."""
+_MACHINES = struct.Struct(">H")
+"""A limit on machines follows the name and a zero byte."""
 _KEY_BYTES, _SIGNATURE_BYTES = 32, 64
 
 
@@ -47,11 +47,12 @@ class Grant:
     signature: str = ""
     machines: int = 0
     """The most identities that may ever join with it; 0 for any number."""
+    signed_name: str = ""
+    """The name that the signature covers, if a stored grant has its limit in it."""
 
     def __post_init__(self) -> None:
-        room = NAME_CHARACTERS_MAX - len(self._name_suffix)
-        if len(self.name) > room or not self.name.isprintable():
-            raise InviteError(f"invite: a name has up to {room} printable characters")
+        if len(self.name) > NAME_CHARACTERS_MAX or not self.name.isprintable():
+            raise InviteError(f"invite: a name has up to {NAME_CHARACTERS_MAX} printable characters")
         if not 0 <= self.expires < 1 << 32:
             raise InviteError("invite: the expiry must be before the year 2106")
 
@@ -70,22 +71,22 @@ class Grant:
         """Decode a grant for `key`. Raises ValueError if the data is malformed."""
         try:
             role, generation, expires = _TERMS.unpack_from(data, _SIGNATURE_BYTES)
-            name, signature = data[_SIGNATURE_BYTES + _TERMS.size :].decode(), data[:_SIGNATURE_BYTES].hex()
-            grant = cls(
-                key=key, role=ROLES[role], name=name, expires=expires, generation=generation, signature=signature
-            )
-            limited = _LIMITED_NAME.fullmatch(name)
-            return grant if limited is None else replace(grant, name=limited[1], machines=int(limited[2]))
+            text, is_limited, limit = data[_SIGNATURE_BYTES + _TERMS.size :].partition(b"\0")
+            grant = cls(key=key, role=ROLES[role], name=text.decode(), expires=expires, generation=generation)
+            grant = replace(grant, signature=data[:_SIGNATURE_BYTES].hex())
+            if is_limited:
+                return replace(grant, machines=_MACHINES.unpack(limit)[0])
+            name, machines = split_limited_name(grant.name)
+            return replace(grant, name=name, machines=machines, signed_name=grant.name) if machines else grant
         except (struct.error, IndexError, InviteError) as exc:
             raise ValueError("malformed grant") from exc
 
-    @property
-    def _name_suffix(self) -> str:
-        return f" [machines: {self.machines}]" if self.machines else ""
-
     def _terms(self) -> bytes:
-        name = self.name + self._name_suffix
-        return _TERMS.pack(ROLES.index(self.role), self.generation, self.expires) + name.encode()
+        terms = _TERMS.pack(ROLES.index(self.role), self.generation, self.expires)
+        if self.signed_name:
+            return terms + self.signed_name.encode()
+        limit = b"\0" + _MACHINES.pack(self.machines) if self.machines else b""
+        return terms + self.name.encode() + limit
 
 
 @dataclass(frozen=True, slots=True)

@@ -108,7 +108,7 @@ def _step_text(rules: RunRules, plan: FleetPlan, learners: Sequence[LearnerStatu
     if not full_size:
         return "the manifest's steps", not has_adaptive_budget(rules)
     if rules.keeps_quality and plan.step_samples:
-        sizes = [plan.step_samples, *plan.own_tokens.values()]
+        sizes = [plan.step_samples, *(each.tokens for each in plan.own_steps)]
         step = f"steps of {_range_text(sizes)} of {rules.tokens_per_step} tokens"
         unit = "tokens"
         taken = [each.step_tokens for each in learners if each.step_tokens]

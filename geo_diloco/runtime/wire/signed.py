@@ -30,6 +30,7 @@ from pydantic_core import PydanticSerializationError
 from geo_diloco.common.wording import with_text
 from geo_diloco.errors import LocalProtocolError, RemoteProtocolError
 from geo_diloco.manifest import FORMAT_VERSION, BootId, BranchId, Digest, PeerId, RunId, Seq, is_omitted
+from geo_diloco.migrations.plans import with_own_steps
 from geo_diloco.protocol.amendments import Amended, AmendmentOrder
 from geo_diloco.protocol.ballots import ELECTORS_MAX, Head, SignedVote, Vote
 from geo_diloco.protocol.events import ChainBase
@@ -353,7 +354,7 @@ def _open[T](adapter: TypeAdapter[T], signed: Signed, purpose: Purpose, *, extra
         _check(value)
     except _BadValue as exc:
         raise RemoteProtocolError(f"{purpose}: {exc}", peer=signed.signer) from exc
-    return value
+    return with_own_steps(value)
 
 
 def _parse[T](adapter: TypeAdapter[T], text: str | bytes, *, what: str, peer: str, extra: ExtraValues = "forbid") -> T:

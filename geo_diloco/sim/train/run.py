@@ -19,7 +19,7 @@ from geo_diloco.common.wording import text_of
 from geo_diloco.config import Fault
 from geo_diloco.errors import ConfigError
 from geo_diloco.learner.evaluation.heldout import Evaluator, heldout_accuracy
-from geo_diloco.manifest import USUAL_FLEET_ASSET, Asset, ElectionSpec, FragmentId, RunManifest
+from geo_diloco.manifest import ElectionSpec, FragmentId, RunManifest
 from geo_diloco.models.buffers import with_buffers
 from geo_diloco.models.builder import build_model
 from geo_diloco.numerics.fragments import gather, layout_for_run, scatter_, split_threshold
@@ -91,11 +91,10 @@ class RunOutcome:
 
 def _founded(manifest: RunManifest, model: nn.Module, seed: int) -> RunManifest:
     """Complete the manifest as `start` does, for a founder that is the only elector."""
-    marks = [Asset(name=USUAL_FLEET_ASSET, digest="", size=0)] if manifest.rules().plans_for_usual_fleet else []
     return replace(
         manifest,
         sync=replace(manifest.sync, split_above=split_threshold(model, manifest)),
-        assets=(*manifest.assets, *marks),
+        plans_for_usual_fleet=manifest.rules().plans_for_usual_fleet,
         founder=peer_id_for("founder"),
         election=ElectionSpec(electors=1),
         nonce=f"{seed:032x}",
