@@ -2,7 +2,7 @@
 
 `manifest.RunManifest` defines the fields; this module defines their allowed values and combinations. The pydantic
 models are generated from the dataclasses, so names, types and defaults are declared once, and both inputs get the same
-checks.
+checks. The limits are not annotations of the dataclasses, because `--help` would then have to import pydantic.
 """
 
 from __future__ import annotations

@@ -292,6 +292,7 @@ def load_peer_config(
     """
     if file is None and environment.get(CONFIG_FILE_VARIABLE):
         file = Path(environment[CONFIG_FILE_VARIABLE])
+    # pydantic-settings would ignore a misspelt variable, and its errors do not say where a value came from.
     values: dict[str, Any] = {}
     origins: dict[str, str] = {}
     if file is not None:

@@ -46,6 +46,7 @@ def bytes_per_day(text: str) -> int:
 
 def num_bytes(text: str) -> int:
     """Parse a size such as `500MB` or `8GiB`. Raises ValueError."""
+    # pydantic's ByteSize ignores what it cannot read, so "1,5GB" would be one byte. It also takes "Mb" for megabytes.
     if match := _SIZE.fullmatch(text):
         prefix = (match[2] or "").lower()
         if size := int(float(match[1]) * (1 << 10 * " kmgt".index(prefix) if match[3] else _FACTORS[prefix])):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from geo_diloco.config import peer_config_from
-from geo_diloco.config.quantities import bytes_per_day, bytes_per_s
+from geo_diloco.config.quantities import bytes_per_day, bytes_per_s, num_bytes
 from geo_diloco.errors import ConfigError
 
 
@@ -72,3 +72,9 @@ def test_no_limit_has_a_word_of_its_own() -> None:
     assert peer_config_from({"max_up": "none", "quota": "none"}) == peer_config_from({"max_up": 0, "quota": 0})
     with pytest.raises(ConfigError, match=r'max_up = ""; allowed is a rate .* or none'):
         peer_config_from({"max_up": ""})
+
+
+@pytest.mark.parametrize("text", ["1,5GB", "8 GB 512MB", "500Mb"])
+def test_a_size_is_never_read_in_part_or_as_bits(text):
+    with pytest.raises(ValueError, match="is not a size"):
+        num_bytes(text)
