@@ -6,6 +6,9 @@ steps as each learner's tape shows. All use the same held-out sequences.
 
 from __future__ import annotations
 
+import json
+import os
+import subprocess
 import tempfile
 from collections.abc import Callable
 from concurrent.futures import ProcessPoolExecutor
@@ -15,7 +18,8 @@ from typing import Any
 
 from geo_diloco.bench.harness.runs import tape_events
 from geo_diloco.demo.files import demo_run
-from geo_diloco.demo.processes import run_for_json
+from geo_diloco.demo.processes import PROGRAM, child_environment
+from geo_diloco.errors import GeoDilocoError
 from geo_diloco.protocol.events import StepDone
 
 
@@ -73,3 +77,12 @@ def _alone(minutes: float, num_learners: int, index: int, steps: int) -> float:
     from geo_diloco.sim.train.baselines import alone
 
     return alone(_manifest(minutes, num_learners), index, steps).heldout
+
+
+def run_for_json(*arguments: str, limit_s: float | None = None) -> dict[str, Any]:
+    """Run a command to its end, and parse its last line. Raises GeoDilocoError if it fails."""
+    command, env = [*PROGRAM, *arguments], child_environment(os.environ)
+    done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=limit_s, env=env)
+    if done.returncode != 0:
+        raise GeoDilocoError(f"a benchmark process failed: {done.stderr.strip()[-500:]}")
+    return dict(json.loads(done.stdout.splitlines()[-1]))

@@ -22,7 +22,7 @@ from typing import Any
 
 from geo_diloco.common.machine_settings import UNSUPERVISED_VARIABLE
 from geo_diloco.errors import GeoDilocoError
-from geo_diloco.system.processes import end_with_parent
+from geo_diloco.system.processes import end_with_parent, start_detached
 
 PROGRAM = (sys.executable, "-P", "-m", "geo_diloco")
 READY_S = 120.0
@@ -132,14 +132,13 @@ class Children:
         log = self._logs / f"{name}.log"
         with log.open("ab") as file:
             offset = file.tell()
-            process = subprocess.Popen(
+            process = start_detached(
                 [*(self._program if program is None else program), *arguments],
                 stdin=subprocess.DEVNULL,
                 stdout=file,
                 stderr=subprocess.STDOUT,
                 env=self._environment if environment is None else environment,
                 cwd=cwd,
-                start_new_session=True,
                 preexec_fn=end_with_parent if sys.platform == "linux" else None,
             )
         child = Child(name=name, log=log, process=process, log_offset=offset, ends_by_itself=ends_by_itself)
@@ -230,15 +229,6 @@ class Children:
             if child.status is None:
                 child.expected_to_end = True
                 _kill_session(child)
-
-
-def run_for_json(*arguments: str, limit_s: float | None = None) -> dict[str, Any]:
-    """Run a command to its end, and parse its last line. Raises GeoDilocoError if it fails."""
-    command, env = [*PROGRAM, *arguments], child_environment(os.environ)
-    done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=limit_s, env=env)
-    if done.returncode != 0:
-        raise GeoDilocoError(f"a benchmark process failed: {done.stderr.strip()[-500:]}")
-    return dict(json.loads(done.stdout.splitlines()[-1]))
 
 
 def json_line(output: bytes, key: str) -> dict[str, Any] | None:
