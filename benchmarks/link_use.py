@@ -29,9 +29,10 @@ from pathlib import Path
 from statistics import median_high
 from typing import Any
 
-from benchmarks.parts.transfer import BlobPeer, quantile
+from benchmarks.parts.transfer import BlobPeer
 from benchmarks.support.namespace_links import device_bytes
 from benchmarks.support.namespaces import Namespaces, why_no_namespaces
+from benchmarks.support.percentiles import percentile
 from geo_diloco.common.relay_address import RelayAddress
 from geo_diloco.manifest import Digest
 from geo_diloco.protocol.messages import BlobRef
@@ -245,8 +246,8 @@ def measure(name: str, congestion: str, rounds: int, folder: Path) -> dict[str, 
         "congestion": congestion,
         "blob_bytes": link.blob_bytes,
         "iperf_mbit_per_s": {str(streams): [round(each, 2) for each in values] for streams, values in iperf.items()},
-        "control_rtt_idle_p50_ms": quantile(idle_ms, 0.5),
-        "control_rtt_idle_p99_ms": quantile(idle_ms, 0.99),
+        "control_rtt_idle_p50_ms": round(percentile(idle_ms, 0.5), 2),
+        "control_rtt_idle_p99_ms": round(percentile(idle_ms, 0.99), 2),
     }
     for direction, runs in ours.items():
         rate = median_high([link.blob_bytes * 8 / run["seconds"] / 1e6 for run in runs])
@@ -255,8 +256,8 @@ def measure(name: str, congestion: str, rounds: int, folder: Path) -> dict[str, 
             f"{direction}_mbit_per_s": round(rate, 2),
             f"{direction}_share_of_iperf_best": round(rate / best, 3),
             f"{direction}_streams": runs[-1]["streams"],
-            f"{direction}_control_rtt_p50_ms": quantile(busy_ms, 0.5),
-            f"{direction}_control_rtt_p99_ms": quantile(busy_ms, 0.99),
+            f"{direction}_control_rtt_p50_ms": round(percentile(busy_ms, 0.5), 2),
+            f"{direction}_control_rtt_p99_ms": round(percentile(busy_ms, 0.99), 2),
             f"{direction}_control_questions": len(busy_ms),
             f"{direction}_twice_share": round(max(0, with_cuts[direction]["received"] / link.blob_bytes - 1), 5),
         }

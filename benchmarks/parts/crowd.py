@@ -20,13 +20,13 @@ from typing import Any
 import psutil
 
 from benchmarks.parts.launch import PROGRAM
+from benchmarks.support.percentiles import counts_between, quantile
 from geo_diloco.bench.harness.runs import long_demo, start_founder
 from geo_diloco.bench.harness.usage import cpu_s, resident_bytes
 from geo_diloco.demo.processes import Child, Children
 from geo_diloco.errors import ConfigError, GeoDilocoError
 from geo_diloco.manifest import RunManifest
 from geo_diloco.protocol.messages import Commit
-from geo_diloco.runtime.driver import counts_between, quantile
 from geo_diloco.runtime.net.client import poll_status
 from geo_diloco.runtime.server.app import LINKS_MAX
 from geo_diloco.runtime.storage.chain import read_entries

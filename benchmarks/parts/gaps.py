@@ -7,7 +7,6 @@ because before that it can be lost and nobody adopts it. Sealing times are repor
 from __future__ import annotations
 
 import json
-import math
 import statistics
 from collections.abc import Iterable, Sequence
 from dataclasses import asdict, dataclass
@@ -16,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.parts.steps import StepCall, read_steps
+from benchmarks.support.percentiles import percentile
 from geo_diloco.errors import GeoDilocoError
 from geo_diloco.protocol.events import Applied, Received, Sealed
 from geo_diloco.protocol.messages import Commit, Durable, Entry, Found
@@ -210,11 +210,6 @@ def read_summary(run_dir: Path) -> dict[str, Any]:
 # ---- Statistics
 
 _SHARES = {"p50": 0.5, "p99": 0.99, "p999": 0.999}
-
-
-def percentile(values: Sequence[float], share: float) -> float:
-    """Return the nearest-rank percentile for a `share` between 0 and 1, or 0 if there are no values."""
-    return sorted(values)[max(0, math.ceil(share * len(values)) - 1)] if values else 0.0
 
 
 def step_figures(name: str, calls: Sequence[StepCall]) -> dict[str, Any]:

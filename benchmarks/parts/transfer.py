@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from benchmarks.support.percentiles import percentile
 from geo_diloco.bench.harness.relay import Flows, Relay, shaped_flows
 from geo_diloco.bench.harness.usage import check_memory
 from geo_diloco.common.description import Description
@@ -192,9 +193,9 @@ async def _row(link: TransferCase, *, size: int, cuts: int, congestion: str, dir
         "streams": streams,
         "cuts": cuts,
         "resent_share": round(max(0, received - size) / size, 5),
-        "control_rtt_idle_p50_ms": quantile(idle_ms, 0.5),
-        "control_rtt_p50_ms": quantile(busy_ms, 0.5),
-        "control_rtt_p99_ms": quantile(busy_ms, 0.99),
+        "control_rtt_idle_p50_ms": round(percentile(idle_ms, 0.5), 2),
+        "control_rtt_p50_ms": round(percentile(busy_ms, 0.5), 2),
+        "control_rtt_p99_ms": round(percentile(busy_ms, 0.99), 2),
     }
 
 
@@ -329,15 +330,9 @@ async def _peer_row(url: str, congestion: str) -> dict[str, Any]:
                 "seconds": round(took_s, 3),
                 "mbit_per_s": round(size * 8 / took_s / 1e6, 3),
                 "streams": transfers.routes.to(url).streams,
-                "control_rtt_p50_ms": quantile(busy_ms, 0.5),
-                "control_rtt_p99_ms": quantile(busy_ms, 0.99),
+                "control_rtt_p50_ms": round(percentile(busy_ms, 0.5), 2),
+                "control_rtt_p99_ms": round(percentile(busy_ms, 0.99), 2),
             }
-
-
-def quantile(values: list[float], share: float) -> float:
-    """Return the value at index `share * len(values)` in sorted order, rounded, or 0 if there are no values."""
-    ordered = sorted(values)
-    return round(ordered[min(len(ordered) - 1, int(share * len(ordered)))], 2) if ordered else 0.0
 
 
 def _line(row: dict[str, Any]) -> str:

@@ -333,22 +333,5 @@ def _counts(steps: Counter[int]) -> dict[str, int]:
     return {f"{10 ** (step / _BUCKETS_PER_DECADE):.3g}": steps[step] for step in sorted(steps)}
 
 
-def counts_between(before: Mapping[str, int], after: Mapping[str, int]) -> dict[float, int]:
-    """Return the difference of two cumulative histograms, keyed by upper bound in milliseconds, in ascending order."""
-    grown = {float(bound): number - before.get(bound, 0) for bound, number in after.items()}
-    return {bound: grown[bound] for bound in sorted(grown) if grown[bound] > 0}
-
-
-def quantile(counts: Mapping[float, int], share: float) -> float:
-    """Return a histogram's `share` quantile in milliseconds, or 0 if the histogram is empty."""
-    total = sum(counts.values())
-    so_far = 0
-    for bound, number in sorted(counts.items()):
-        so_far += number
-        if so_far >= share * total:
-            return bound
-    return 0.0
-
-
 def _bucket_of(late_ms: float) -> int:
     return max(0, math.ceil(_BUCKETS_PER_DECADE * math.log10(max(late_ms, 1e-3))))

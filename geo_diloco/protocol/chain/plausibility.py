@@ -19,6 +19,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from statistics import median_low
 
 from geo_diloco.manifest import SyncSpec
 from geo_diloco.protocol.messages import Contribution
@@ -105,8 +106,8 @@ def count(
     if token_weights and by_rate:
         batches = [fresh / claim.steps for (fresh, _), (claim, _) in zip(tokens, taken, strict=True)]
         weights = [weight / batch if batch else 0.0 for weight, batch in zip(weights, batches, strict=True)]
-    weight_max = WEIGHT_FACTOR * lower_median(weights) if weights else 0.0
-    usual = lower_median(lengths) if len(lengths) >= LENGTHS_MIN else 0.0
+    weight_max = WEIGHT_FACTOR * median_low(weights) if weights else 0.0
+    usual = median_low(lengths) if len(lengths) >= LENGTHS_MIN else 0.0
     counted = []
     for (fresh, unmerged), (_, norm), weight in zip(tokens, taken, weights, strict=True):
         scale = min(1.0, LENGTH_FACTOR * usual / norm) if usual > 0.0 and norm > 0.0 else 1.0
@@ -118,8 +119,3 @@ def _capped_tokens(claim: Contribution, credit: int | None) -> tuple[int, int]:
     if credit is None:
         return claim.tokens, claim.tokens_unmerged
     return max(1, min(claim.tokens, credit)), max(1, min(claim.tokens_unmerged, credit))
-
-
-def lower_median[T: (int, float)](values: Sequence[T]) -> T:
-    """Return the median of a non-empty sequence, taking the lower of two middle values."""
-    return sorted(values)[(len(values) - 1) // 2]

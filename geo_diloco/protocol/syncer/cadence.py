@@ -8,9 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from itertools import accumulate
+from statistics import median_low
 
 from geo_diloco.manifest import PeerId
-from geo_diloco.protocol.chain.plausibility import BATCH_FACTOR, STEP_TIME_US_MIN, Pace, lower_median
+from geo_diloco.protocol.chain.plausibility import BATCH_FACTOR, STEP_TIME_US_MIN, Pace
 
 RATE_FACTOR = 256
 """A learner's token rate counts for at most this many times the median's."""
@@ -34,7 +35,7 @@ def pace_index(step_times: Sequence[float], rates: Sequence[float]) -> int:
     The result is never slower than the unweighted median, even if slow learners claim large batches.
     """
     order = sorted(range(len(rates)), key=lambda index: step_times[index])
-    vote_max = RATE_FACTOR * lower_median(rates)
+    vote_max = RATE_FACTOR * median_low(rates)
     return order[min(weighted_median_index([min(rates[index], vote_max) for index in order]), len(order) // 2)]
 
 
@@ -112,13 +113,13 @@ class Cadence:
             self.step_us = self.reference = None
             return
         rates, peers = zip(*sorted(((self.rate(pace), peer) for peer, pace in self._paces.items())), strict=True)
-        usual = lower_median(rates)
+        usual = median_low(rates)
         demoted = self._demoted | self._new if len(self._new) < len(peers) else self._demoted
         votes = [
             min(rate, usual if peer in demoted else RATE_FACTOR * usual)
             for rate, peer in zip(rates, peers, strict=True)
         ]
         step_times = [self._paces[peer].step_time_us for peer in peers]
-        self.step_us = max(step_times[pace_index(step_times, votes)], lower_median(step_times) // SPEEDUP_MAX)
+        self.step_us = max(step_times[pace_index(step_times, votes)], median_low(step_times) // SPEEDUP_MAX)
         votes = [0 if is_slow(us, self.step_us) else vote for us, vote in zip(step_times, votes, strict=True)]
         self.reference = self._paces[peers[-1 - weighted_median_index(votes[::-1])]]

@@ -8,11 +8,11 @@ If the stop rule does not hold afterwards, because a learner left with its share
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from statistics import median_low
 
 from geo_diloco.manifest import FragmentId, MonoMs, PeerId, Version
 from geo_diloco.manifest.codecs import typical_bits
 from geo_diloco.protocol.chain.ledger import Ledger
-from geo_diloco.protocol.chain.plausibility import lower_median
 from geo_diloco.protocol.effects import Effect, Note, Send
 from geo_diloco.protocol.messages import NO_LIMIT, TrainingLimit
 from geo_diloco.protocol.plan import CLOSING_CODEC
@@ -206,7 +206,7 @@ class Closing:
         codec = self._rounds.rules.codec_up
         num_bytes = round(sum(self._ledger.num_elements) * typical_bits(codec.name, codec.density) / 8)
         rates = [member.upload_bytes_per_s for member in learners if member.upload_bytes_per_s > 0]
-        upload_ms = 1000 * num_bytes // max(UPLOAD_BYTES_PER_S_MIN, lower_median(rates or [0]))
+        upload_ms = 1000 * num_bytes // max(UPLOAD_BYTES_PER_S_MIN, median_low(rates or [0]))
         step_ms = (self._membership.pace_us() or 0) // 1000
         return LIMIT_LEASES * self._lease_ms + LIMIT_STEPS * step_ms + LIMIT_UPLOADS * upload_ms
 

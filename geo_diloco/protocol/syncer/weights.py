@@ -27,6 +27,7 @@ from bisect import bisect_left, insort
 from collections import deque
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
+from statistics import median_low
 
 from geo_diloco.manifest import FragmentId, MonoMs, PeerId, RunRules
 from geo_diloco.protocol.chain.ledger import Ledger
@@ -40,7 +41,6 @@ from geo_diloco.protocol.chain.plausibility import (
     Pace,
     count,
     credit_max,
-    lower_median,
     tokens_per_second,
 )
 from geo_diloco.protocol.screening.screen import Screen
@@ -80,7 +80,7 @@ class SyncInterval:
 
 def weight_cap(weights: Sequence[float], reference: float) -> float:
     """Return the largest merge weight that one learner may have. `reference` is the weight of `Cadence.reference`."""
-    median = lower_median(weights)
+    median = median_low(weights)
     return WEIGHT_FACTOR * max(median, min(reference, RATE_FACTOR * median))
 
 
@@ -92,7 +92,7 @@ def portion(present: Sequence[float], absent: Sequence[float | None], reference:
     """
     if not absent:
         return 1.0
-    median = lower_median(present)
+    median = median_low(present)
     missing = [median if weight is None else weight for weight in absent]
     weight_max = weight_cap([*present, *missing], reference)
     held = sum(min(weight, weight_max) for weight in present)
@@ -180,7 +180,7 @@ class WeightPolicy:
             return counted, self.portion(counted, absent)
         peers = [item.contribution.id.peer for item in taken]
         weights = {peer: each.weight for peer, each in zip(peers, counted, strict=True)}
-        median, interval = lower_median(list(weights.values())), self._interval()
+        median, interval = median_low(list(weights.values())), self._interval()
         batches = {
             p: each.tokens / item.contribution.steps for p, item, each in zip(peers, taken, counted, strict=True)
         }
@@ -194,7 +194,7 @@ class WeightPolicy:
                     weight * believed_fraction**self._batch_power,
                     believed_fraction * pace.tokens / pace.step,
                 )
-        median_batch = lower_median(list(batches.values()))
+        median_batch = median_low(list(batches.values()))
         for peer, batch in batches.items() if self._rules.sync.token_weights else ():
             if batch > median_batch and not self._membership.standings.has_record(peer):
                 weights[peer] *= (median_batch / batch) ** self._batch_power
@@ -209,7 +209,7 @@ class WeightPolicy:
         """Return the claimed weights, reduced according to each learner's screening results and standing."""
         standings, values = self._membership.standings, list(claimed.values())
         recorded = {peer: weight for peer, weight in claimed.items() if standings.has_record(peer)}
-        median = max(lower_median(values), lower_median(list(recorded.values())) if len(recorded) > 1 else 0.0)
+        median = max(median_low(values), median_low(list(recorded.values())) if len(recorded) > 1 else 0.0)
         ceiling, weights = weight_cap([median], self._reference_weight()), {}
         for peer, weight in claimed.items():
             conduct, delta = self.screen.conduct.get(peer), self.screen.fragments[fragment].get(peer)

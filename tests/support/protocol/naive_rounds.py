@@ -6,10 +6,10 @@ This is the reference for `membership`, `tally` and `open_rounds`. It reads the 
 from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
+from statistics import median_low
 
 from geo_diloco.manifest import FragmentId, MonoMs, PeerId, SyncSpec
 from geo_diloco.protocol.chain import plausibility
-from geo_diloco.protocol.chain.plausibility import lower_median
 from geo_diloco.protocol.schedule import LIVE_MS, LIVE_STEPS, MICRO
 from geo_diloco.protocol.syncer.cadence import Cadence, is_slow
 from geo_diloco.protocol.syncer.inbox import InboxItem
@@ -45,7 +45,7 @@ def pace(step_us: int | None) -> int:
 
 def tokens_per_second(live: list[Member], tokens_per_step: int) -> int:
     paces = [each.pace for each in live if each.step > 0 and each.step_time_us > 0]
-    return lower_median([plausibility.tokens_per_second(pace, tokens_per_step) or 0 for pace in paces]) if paces else 0
+    return median_low([plausibility.tokens_per_second(pace, tokens_per_step) or 0 for pace in paces]) if paces else 0
 
 
 @dataclass

@@ -5,7 +5,8 @@ import time
 
 import pytest
 
-from geo_diloco.runtime.driver import EVERY_S, LagProbe, counts_between, quantile
+from benchmarks.support.percentiles import counts_between, quantile
+from geo_diloco.runtime.driver import EVERY_S, LagProbe
 from tests.support import virtual_time
 
 

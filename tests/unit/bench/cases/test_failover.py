@@ -19,10 +19,10 @@ from benchmarks.parts.gaps import (
     digests_equal,
     gap_after,
     is_one_chain,
-    percentile,
     step_figures,
 )
 from benchmarks.parts.steps import BlockingCallRecorder, StepCall, read_steps
+from benchmarks.support.percentiles import percentile
 from geo_diloco.errors import ConfigError, GeoDilocoError
 from geo_diloco.protocol.messages import Commit, Found
 from tests.support.protocol.chains import FOUNDER_SEAT, ChainBuilder

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from statistics import median_low
 
 import pytest
 
@@ -15,7 +16,6 @@ from geo_diloco.protocol.chain.plausibility import (
     Pace,
     count,
     credit_max,
-    lower_median,
     tokens_per_second,
 )
 from geo_diloco.protocol.effects import Effect, Merge, Seal, TokensDropped
@@ -74,9 +74,8 @@ def test_without_a_history_no_length_is_unusual(lengths: list[float]) -> None:
 
 
 def test_half_of_the_learners_do_not_move_the_median() -> None:
-    assert lower_median([1, 1, 10**9, 10**9]) == 1
     honest, liar = Pace(100, 100 * PER_STEP, 50_000), Pace(1, 2**50, 1)
-    assert lower_median([tokens_per_second(each, PER_STEP) or 0 for each in (honest, liar)]) == 2_000
+    assert median_low([tokens_per_second(each, PER_STEP) or 0 for each in (honest, liar)]) == 2_000
 
 
 def test_a_reported_speed_is_capped_to_a_plausible_value() -> None:
