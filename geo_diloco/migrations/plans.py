@@ -26,17 +26,15 @@ def with_plan_fields(stored: RunManifest) -> RunManifest:
 
 def with_own_steps[T](record: T) -> T:
     """Bring the plan in an entry, a snapshot or a base into today's form. Other records are returned as they are."""
-    if isinstance(record, ChainBase):
+    if isinstance(record, ChainBase) and record.position.plan is not None:
         return replace(record, position=replace(record.position, plan=_split_steps(record.position.plan)))
-    if isinstance(record, PlanChange | Snapshot):
+    if isinstance(record, PlanChange | Snapshot) and record.plan is not None:
         return replace(record, plan=_split_steps(record.plan))
     return record
 
 
-def _split_steps(plan: FleetPlan | None) -> FleetPlan | None:
+def _split_steps(plan: FleetPlan) -> FleetPlan:
     """`own_batches` once listed a learner twice: in sequences, and then in tokens."""
-    if plan is None:
-        return None
     batches: dict[PeerId, OwnBatch] = {}
     steps = list(plan.own_steps)
     for each in plan.own_batches:
