@@ -14,7 +14,7 @@ from geo_diloco.node import export, replay
 from geo_diloco.node.api.standby import Standby
 from geo_diloco.runtime.wire.invite import Invite
 from tests.fixtures.fine_tunes import COMMITS, HOST
-from tests.fixtures.public import ADA, HIDDEN, PLACES, read_page, read_published, running_bucket, volunteer
+from tests.fixtures.public import ADA, HIDDEN, LOCATION, PLACES, read_page, read_published, running_bucket, volunteer
 from tests.support.stored_runs import ROLES, commits_of, copy_run, stored_status
 from tests.support.waiting import wait_until
 
@@ -57,6 +57,8 @@ def test_the_run_resumes_with_its_credit_and_its_bucket(root: Path) -> None:
     files = {each.relative_to(root / "bucket").as_posix(): each.read_bytes() for each in paths}
     standby_invite = Invite.parse((root / "standby/invite.txt").read_text().strip())
 
+    shutil.rmtree(root / "learner/assets")
+
     with (
         running_bucket(files) as bucket,
         geo_diloco.found(root / "founder") as founder,
@@ -67,8 +69,11 @@ def test_the_run_resumes_with_its_credit_and_its_bucket(root: Path) -> None:
         wait_until(lambda: read_page(bucket).get("tokens", 0) > stored_page["tokens"], "the new work on the page")
         status = founder.status()
         page = wait_until(lambda: read_page(bucket), "the page")
-        corpus = {name: content for name, content in files.items() if name.startswith("files/")}
-        assert {name: read_published(bucket, name) for name in corpus} == corpus
+        # The files that the learner has lost are published again, under names that a CDN caches.
+        names = [each.removeprefix(f"{LOCATION}/") for each in bucket.sizes(f"{LOCATION}/files")]
+        assert names and all(name.endswith(".bin") for name in names)
+        again = {name.removesuffix(".bin"): read_published(bucket, name) for name in names}
+        assert again.keys() & files.keys() and all(files.get(name, data) == data for name, data in again.items())
 
     assert commits_of(root / "founder")[: len(stored_commits)] == stored_commits
     assert status["publishing"]["uploaded_bytes"] > 0

@@ -10,7 +10,7 @@ import os
 import posixpath
 import threading
 from collections.abc import Callable, Iterator
-from concurrent.futures import Future
+from concurrent.futures import Future, wait
 from contextlib import contextmanager, suppress
 from functools import cached_property
 from pathlib import Path
@@ -20,8 +20,11 @@ from urllib.parse import parse_qsl
 from geo_diloco import system
 from geo_diloco.errors import BackupError, BlobError
 from geo_diloco.protocol.messages import BlobRef
+from geo_diloco.runtime.net.web import ROUTINE_STATUSES
 from geo_diloco.runtime.storage.disk import atomic_write
 from geo_diloco.runtime.storage.pieces import PART_BYTES, digest_from_index, piece_digests
+
+CLOSE_S = 1.0
 
 
 class BackupUnavailable(BackupError):
@@ -56,6 +59,8 @@ class BackupLocation:
             raise BackupError(f"{self._what} {self.url} needs another package: {remedy}") from exc
         except ValueError as exc:
             raise BackupError(f"{self._what} {self.url}: {exc}; give a folder or a URL like s3://BUCKET/PATH") from exc
+        if is_s3:
+            fs.close_session = _close_on_own_loop
         return fs, root
 
     @contextmanager
@@ -94,8 +99,11 @@ class BackupLocation:
                 Path(path).parent.mkdir(parents=True, exist_ok=True)
                 atomic_write(Path(path), data, syncs=not content_type)
             elif "s3" in fs.protocol:  # `makedirs` would create a mistyped bucket
-                headers = {"ContentType": content_type, "CacheControl": f"max-age={cached_s}"} if content_type else {}
-                fs.pipe_file(path, data, **headers)
+                headers = {"ContentType": content_type, "CacheControl": f"max-age={cached_s}"}
+                fs.pipe_file(path, data, **(headers if content_type else {}))
+            elif "gs" in fs.protocol:
+                fields = {"content_type": content_type, "fixed_key_metadata": {"cache_control": f"max-age={cached_s}"}}
+                fs.pipe_file(path, data, **(fields if content_type else {}))
             else:
                 fs.makedirs(posixpath.dirname(path), exist_ok=True)
                 fs.pipe_file(path, data)
@@ -157,11 +165,18 @@ async def off_loop[Result](function: Callable[[], Result]) -> Result:
 
 def _s3_options(url: str) -> tuple[str, dict[str, Any]]:
     """Split an S3 URL into its path and s3fs options. The endpoint and region are given as in a corpus URL."""
+    import s3fs
+
+    s3fs.set_custom_error_handler(_is_routine)
     os.environ.setdefault("AWS_EC2_METADATA_DISABLED", "true")  # instance roles are opt-in
     url, _, query = url.partition("?")
     given = dict(parse_qsl(query))
-    # s3fs already tries five times, and each of botocore's own attempts would multiply that.
-    options: dict[str, Any] = {"config_kwargs": {"read_timeout": 120, "retries": {"total_max_attempts": 1}}}
+    config = {
+        "read_timeout": 120,
+        "retries": {"total_max_attempts": 1},  # s3fs tries five times, and botocore's attempts would multiply that
+        "request_checksum_calculation": "when_required",  # GCS refuses an upload that ends in a checksum
+    }
+    options: dict[str, Any] = {"config_kwargs": config}
     if endpoint := given.get("endpoint_override"):
         options["endpoint_url"] = endpoint if "://" in endpoint else f"{given.get('scheme', 'https')}://{endpoint}"
     if region := given.get("region"):
@@ -169,3 +184,17 @@ def _s3_options(url: str) -> tuple[str, dict[str, Any]]:
     if not url.removeprefix("s3://").strip("/"):
         raise ValueError("no bucket is named")
     return url, options | {"skip_instance_cache": True}
+
+
+def _is_routine(error: Exception) -> bool:
+    """Return whether s3fs should repeat a request. By itself, it repeats only broken ones and Amazon's SlowDown."""
+    from botocore.exceptions import ClientError
+
+    return isinstance(error, ClientError) and error.response["ResponseMetadata"]["HTTPStatusCode"] in ROUTINE_STATUSES
+
+
+def _close_on_own_loop(loop: asyncio.AbstractEventLoop, client: Any) -> None:
+    """Close a collected S3 client. s3fs would use the loop of whichever thread collects it, and fail there."""
+    closing = asyncio.run_coroutine_threadsafe(client.__aexit__(None, None, None), loop)
+    if threading.current_thread() is threading.main_thread():  # the process may be exiting
+        wait([closing], timeout=CLOSE_S)

@@ -11,22 +11,23 @@ import math
 import re
 import secrets
 import time
+from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Literal
+from itertools import islice
+from typing import Literal, NamedTuple
 
 from geo_diloco.common.retry import cancel_all
-from geo_diloco.common.tables import put_newest
 from geo_diloco.errors import BackupError, BlobError
 from geo_diloco.node.backup.location import off_loop
 from geo_diloco.node.publishing.location import FILES, STATE, PublicLocation
 from geo_diloco.protocol.messages import BlobRef
-from geo_diloco.runtime.storage.pieces import PART_PIECES, num_pieces
+from geo_diloco.runtime.storage.pieces import PART_BYTES, PART_PIECES, num_pieces
 from geo_diloco.runtime.storage.store import BlobStore
 from geo_diloco.runtime.transfer.throttle import Shaper
 from geo_diloco.runtime.wire.cache import TAG_BYTES, CacheKey
-from geo_diloco.runtime.wire.published import PublishedBlob
+from geo_diloco.runtime.wire.published import PublishedBlob, part_name
 
 BlobKind = Literal["update", "weights", "file"]
 
@@ -42,7 +43,14 @@ SLOWEST_BYTES_PER_S = 250_000
 """A write that takes longer than `WRITE_S`, plus its size at this rate, sends the peers to the servers."""
 REPAIR_EVERY_S = 60.0
 """How often one blob is uploaded again on the word of a peer."""
-_PLAIN_NAME = re.compile(r"[0-9a-f]{64}")
+_OWN_FILE = re.compile(r"[0-9a-f]{32}")
+_PLAIN_PART = re.compile(r"([0-9a-f]{64})\.\d+\.bin")
+
+
+class _Repair(NamedTuple):
+    at: float
+    name: str
+    """The blob's new name. A CDN would keep serving a damaged copy under the old one."""
 
 
 @dataclass
@@ -58,8 +66,11 @@ class _Folder:
         self.num_bytes += size - self.sizes.pop(name, 0)
         self.sizes[name] = size
 
-    def remove(self, name: str) -> None:
-        self.num_bytes -= self.sizes.pop(name)
+    def remove(self, name: str) -> list[str]:
+        """Forget a blob, and return the paths of its parts."""
+        size = self.sizes.pop(name, 0)
+        self.num_bytes -= size
+        return [part_name(f"{self.name}/{name}", part) for part in range(size // PART_BYTES + 1)]
 
     @property
     def is_full(self) -> bool:
@@ -89,11 +100,11 @@ class PublishedBlobs:
         self._secret = secrets.token_bytes(32)
         self._files = _Folder(FILES)
         self._state = _Folder(STATE, state_bytes_max, STATE_BLOBS_MAX)
-        self._unusable: list[tuple[str, int]] = []
+        self._unusable: dict[str, None] = {}
+        """The paths of the parts that are to be deleted."""
         self._uploads: dict[str, asyncio.Task[None]] = {}
-        self._deleting: set[str] = set()
         self._lanes = {kind: asyncio.Semaphore(UPLOADS_AT_ONCE) for kind in ("update", "weights", "file")}
-        self._repaired_at: dict[str, float] = {}
+        self._repairs: dict[str, _Repair] = {}
 
     @property
     def num_bytes(self) -> int:
@@ -102,11 +113,14 @@ class PublishedBlobs:
     async def load(self) -> None:
         """Take over what an earlier syncer has published. Raises BackupError."""
         for folder in (self._state, self._files):
-            for name, size in (await off_loop(partial(self._location.blobs, folder.name))).items():
-                if _PLAIN_NAME.fullmatch(name) and not self.is_private:
-                    folder.put(name, size)
-                else:  # its key is lost, or it is readable although the run is now private
-                    self._unusable.append((f"{folder.name}/{name}", size))
+            sizes = Counter[str]()
+            for name, size in (await off_loop(partial(self._location.sizes, folder.name))).items():
+                if (plain := _PLAIN_PART.fullmatch(name)) and not self.is_private:
+                    sizes[plain[1]] += size
+                elif _OWN_FILE.match(name):  # its key or name is lost, or it is readable in a run that is now private
+                    self._unusable[f"{folder.name}/{name}"] = None
+            for name, size in sizes.items():
+                folder.put(name, size)
 
     async def offer(self, ref: BlobRef, store: BlobStore, kind: BlobKind, *, again: bool) -> PublishedBlob | None:
         """Return where the blob is, or None if its upload has not ended in time.
@@ -114,11 +128,11 @@ class PublishedBlobs:
         `again` says that a peer has found it missing or damaged there. Raises BlobError or BackupError.
         """
         key = CacheKey.derive(self._secret, ref.digest) if self.is_private else None
-        name = ref.digest if key is None else key.name
         folder = self._files if kind == "file" else self._state
+        name = self._current_name(folder, ref.digest if key is None else key.name, again=again)
         size = ref.size + (0 if key is None else TAG_BYTES * num_pieces(ref.size))
-        if name not in self._uploads and (folder.sizes.get(name) != size or (again and self._may_repair(name))):
-            if len(self._uploads) >= UPLOADS_MAX or name in self._deleting:
+        if name not in self._uploads and folder.sizes.get(name) != size:
+            if len(self._uploads) >= UPLOADS_MAX or part_name(f"{folder.name}/{name}", 0) in self._unusable:
                 raise BlobError(f"blob {ref.digest[:12]} can't be published now")
             upload = asyncio.create_task(self._upload(ref, store, kind, f"{folder.name}/{name}", key), name="publish")
             upload.add_done_callback(partial(self._upload_ended, folder, name, size))
@@ -134,11 +148,23 @@ class PublishedBlobs:
         index = await asyncio.to_thread(store.index, ref) if num_pieces(ref.size) > 1 else b""
         return PublishedBlob(f"{self._public_url}/{folder.name}/{name}", index, key)
 
-    def _may_repair(self, name: str) -> bool:
-        if time.monotonic() - self._repaired_at.get(name, -math.inf) < REPAIR_EVERY_S:
-            return False
-        put_newest(self._repaired_at, name, time.monotonic(), UPLOADS_MAX)
-        return True
+    def _current_name(self, folder: _Folder, first_name: str, *, again: bool) -> str:
+        """Return the name under which a blob is offered. A repair gives it a new one."""
+        last = self._repairs.get(first_name, _Repair(-math.inf, first_name))
+        if not again or last.name in self._uploads or time.monotonic() - last.at < REPAIR_EVERY_S:
+            return last.name
+        self._discard(folder, last.name)
+        repair = _Repair(time.monotonic(), f"{first_name}-{secrets.token_hex(4)}")
+        if len(self._repairs) >= UPLOADS_MAX and first_name not in self._repairs:
+            forgotten = self._repairs.pop(next(iter(self._repairs))).name
+            if forgotten in self._files.sizes:  # weights and updates are pruned anyway
+                self._discard(self._files, forgotten)
+        self._repairs[first_name] = repair
+        return repair.name
+
+    def _discard(self, folder: _Folder, name: str) -> None:
+        """Queue the last part first. Whatever an interruption leaves is then found by its size."""
+        self._unusable |= dict.fromkeys(reversed(folder.remove(name)))
 
     async def _upload(self, ref: BlobRef, store: BlobStore, kind: BlobKind, path: str, key: CacheKey | None) -> None:
         def read(pieces: range) -> bytes:
@@ -173,22 +199,16 @@ class PublishedBlobs:
 
     async def prune(self) -> None:
         """Delete what is unusable, and then weights and updates until the rest fits. Raises BackupError."""
-        while self._unusable:
-            batch = self._unusable[-UPLOADS_AT_ONCE:]
-            await asyncio.gather(*(off_loop(partial(self._location.delete_blob, *each)) for each in batch))
-            del self._unusable[-len(batch) :]
         state = self._state
-        while state.is_full and (name := next((each for each in state.sizes if each not in self._uploads), None)):
-            size = state.sizes[name]
-            state.remove(name)
-            self._deleting.add(name)
-            try:
-                await off_loop(partial(self._location.delete_blob, f"{STATE}/{name}", size))
-            except BackupError:
-                self._unusable.append((f"{STATE}/{name}", size))
-                raise
-            finally:
-                self._deleting.discard(name)
+        while True:
+            while batch := list(islice(self._unusable, UPLOADS_AT_ONCE)):
+                await asyncio.gather(*(off_loop(partial(self._location.delete, each)) for each in batch))
+                for each in batch:
+                    del self._unusable[each]
+            oldest = next((each for each in state.sizes if each not in self._uploads), None)
+            if oldest is None or not state.is_full:
+                return
+            self._discard(state, oldest)
 
     async def close(self) -> None:
         await cancel_all(list(self._uploads.values()))

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import secrets
-from collections import Counter
 from pathlib import Path
 
 from blake3 import blake3
@@ -13,8 +12,7 @@ from geo_diloco.errors import BackupError, BlobError, ConfigError
 from geo_diloco.manifest import RunId
 from geo_diloco.node.backup.location import BackupLocation
 from geo_diloco.node.backup.repository import BackupRepository
-from geo_diloco.runtime.storage.pieces import PART_BYTES
-from geo_diloco.runtime.wire.published import PAGE_FILE, SUMMARY_FILE
+from geo_diloco.runtime.wire.published import PAGE_FILE, SUMMARY_FILE, part_name
 
 FILES = "files"
 """The folder of the run's named files and its corpus, which never change."""
@@ -87,22 +85,14 @@ class PublicLocation:
 
     # ---- blobs
 
-    def blobs(self, folder: str) -> dict[str, int]:
-        """Return the name of each blob in a folder, and the size of its parts together."""
-        sizes = Counter[str]()
-        for name, size in self._store.sizes(folder).items():
-            stem, _, part = name.rpartition(".")
-            if part.isdecimal():
-                sizes[stem] += size
-        return sizes
+    def sizes(self, folder: str) -> dict[str, int]:
+        return self._store.sizes(folder)
 
     def write_part(self, name: str, part: int, data: bytes) -> None:
-        self._store.write(f"{name}.{part}", data, content_type="application/octet-stream", cached_s=3600)
+        self._store.write(part_name(name, part), data, content_type="application/octet-stream", cached_s=3600)
 
-    def delete_blob(self, name: str, size: int) -> None:
-        """Delete the last part first. Whatever an interruption leaves is then found by its size."""
-        for part in reversed(range(size // PART_BYTES + 1)):
-            self._store.delete(f"{name}.{part}")
+    def delete(self, name: str) -> None:
+        self._store.delete(name)
 
     # ---- the page
 

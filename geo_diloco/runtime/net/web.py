@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import socket
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
@@ -26,6 +27,9 @@ from geo_diloco.runtime.net.sockets import READ_BYTES, socket_factory
 from geo_diloco.runtime.wire.releases import THIS_RELEASE
 
 REDIRECTS_MAX = 3
+ROUTINE_STATUSES = (408, 429, 500, 502, 503, 504)
+"""Buckets give these answers now and then, and expect the request to be repeated."""
+RETRY_WAITS_S = (0.1, 0.2, 0.4, 0.8)
 _MISSING = (403, 404, 410, 416)
 """A bucket that strangers may not list answers 403 for a file that it lacks."""
 
@@ -69,16 +73,20 @@ class WebClient:
         `is_nearby` says that the run itself is on this machine or its network, so that the URL may be too.
         """
         session = self._session(allows_private=self._allows_private or is_nearby)
-        async with (
-            translate_http_errors(url),
-            Deadline(stall_s) as deadline,
-            session.get(url, headers=headers, max_redirects=REDIRECTS_MAX) as response,
-        ):
-            if response.status not in (200, 206):
+        for wait_s in (*RETRY_WAITS_S, None):
+            async with (
+                translate_http_errors(url),
+                Deadline(stall_s) as deadline,
+                session.get(url, headers=headers, max_redirects=REDIRECTS_MAX) as response,
+            ):
+                if response.status in (200, 206):
+                    deadline.touch()
+                    yield response, deadline
+                    return
+            if wait_s is None or response.status not in ROUTINE_STATUSES:
                 kind = TransferRefused if response.status in _MISSING else TransferError
                 raise kind(f"{url} answers {response.status}", status=response.status)
-            deadline.touch()
-            yield response, deadline
+            await asyncio.sleep(wait_s)
 
     async def read(self, url: str, bytes_max: int, *, is_nearby: bool) -> bytes:
         """Return a small file. Raises TransferError or RemoteProtocolError."""

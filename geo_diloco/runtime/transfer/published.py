@@ -35,7 +35,7 @@ from geo_diloco.runtime.storage.pieces import (
 from geo_diloco.runtime.storage.store import BlobStore
 from geo_diloco.runtime.transfer.context import CACHED_PIECES_MAX, TransferContext, TransferProgress, blob_name
 from geo_diloco.runtime.wire.cache import TAG_BYTES
-from geo_diloco.runtime.wire.published import OFFER_HEAD_BYTES_MAX, PublishedBlob
+from geo_diloco.runtime.wire.published import OFFER_HEAD_BYTES_MAX, PublishedBlob, part_name
 from geo_diloco.runtime.wire.urls import is_nearby
 
 LOCATION = "the public location"
@@ -122,7 +122,7 @@ class _PublishedDownload:
         try:
             await self._attempt("")
         except _WrongFileError:
-            await self._attempt("?again")  # the server uploads it anew, and the query gets past a cached copy
+            await self._attempt("?again")  # the server uploads it anew, under a name that no cache knows
 
     async def _attempt(self, query: str) -> None:
         self.is_offered = False
@@ -143,7 +143,7 @@ class _PublishedDownload:
             while missing:
                 pieces = missing.popleft()
                 async with self._transfers.cache_streams.take():
-                    await self._fetch_part(offer, range(pieces[0], pieces[-1] + 1), query)
+                    await self._fetch_part(offer, range(pieces[0], pieces[-1] + 1))
 
         streams = min(CACHED_PIECES_MAX, self._transfers.bandwidth.download_streams_max, len(missing))
         await self._watch([asyncio.create_task(fetch_in_turn(), name="published") for _ in range(streams)])
@@ -160,14 +160,14 @@ class _PublishedDownload:
                     raise
                 await asyncio.sleep(exc.wait_s)
 
-    async def _fetch_part(self, offer: PublishedBlob, pieces: range, query: str) -> None:
+    async def _fetch_part(self, offer: PublishedBlob, pieces: range) -> None:
         """Download consecutive pieces of one part. Each is verified before it is stored."""
         transfers = self._transfers
         part, first = divmod(pieces[0], PART_PIECES)
         extra = 0 if offer.key is None else TAG_BYTES
         sizes = deque((i, piece_size(self._ref.size, i) + extra) for i in pieces)
         offset = first * (PIECE_BYTES + extra)
-        url = f"{offer.url}.{part}{query}"
+        url = part_name(offer.url, part)
         headers = {"Range": f"bytes={offset}-"} if offset else {}
         await transfers.bandwidth.wait_for_turn(sum(size for _, size in sizes))
         request = transfers.published.web.get(

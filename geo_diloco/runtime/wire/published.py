@@ -17,9 +17,14 @@ SUMMARY_BYTES_MAX = 1 << 20
 OFFER_HEAD_BYTES_MAX = 1024
 
 
+def part_name(blob: str, part: int) -> str:
+    """Return the name of a blob's part. CDNs choose what they cache by the ending."""
+    return f"{blob}.{part}.bin"
+
+
 @dataclass(frozen=True)
 class PublishedBlob:
-    """A server's answer on where a blob can be downloaded. Its parts are at `url` plus `.0`, `.1` and so on."""
+    """A server's answer on where a blob can be downloaded. `part_name` of its `url` gives each part's URL."""
 
     url: str
     index: bytes

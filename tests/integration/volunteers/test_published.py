@@ -97,7 +97,8 @@ def test_a_public_run_outlives_its_bucket_a_damaged_file_and_its_founder(tmp_pat
             bucket.write(path, bytes(size))
         run.learner("bob", invite, "--name", "bob")
         run.wait_trained("bob")
-        assert bucket.client().open_input_file(needed).read() != bytes(damaged[needed])
+        (repaired,) = (path for path in bucket.sizes("public/run/files") if path.startswith(f"{needed[:-6]}-"))
+        assert bucket.client().open_input_file(repaired).read() != bytes(damaged[needed])
 
         bucket.kill()
         run.wait(lambda: run.status("founder").get("publishing", {}).get("problem"), "the founder to notice")

@@ -1,6 +1,7 @@
 """Peers download through a folder behind a web server, and from the run's server when that fails them."""
 
 import asyncio
+import gc
 import tempfile
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -14,6 +15,7 @@ from geo_diloco.node.publishing import blobs as blobs_module
 from geo_diloco.node.publishing.blobs import PublishedBlobs
 from geo_diloco.node.publishing.location import PublicLocation
 from geo_diloco.node.startup.assets import Downloader
+from geo_diloco.runtime.net import web as web_module
 from geo_diloco.runtime.net.client import read_small
 from geo_diloco.runtime.net.web import WebClient
 from geo_diloco.runtime.storage.pieces import PART_BYTES, PIECE_BYTES
@@ -29,7 +31,7 @@ SMALL = bytes_of(3000, 2)
 
 
 class Run:
-    def __init__(self, root, server, url, is_private, bytes_max):
+    def __init__(self, root, server, url, is_private, bytes_max, is_bucket):
         self.folder = root / "www"
         self.server = server
         self.uploaded = 0
@@ -40,8 +42,8 @@ class Run:
         self.requests = []
         self._root = root
         self.blobs = PublishedBlobs(
-            PublicLocation(str(self.folder)),
-            url,
+            PublicLocation(f"s3://bucket?endpoint_override={url}&region=us-east-1" if is_bucket else str(self.folder)),
+            f"{url}/bucket" if is_bucket else url,
             state_bytes_max=bytes_max,
             is_private=is_private,
             up=Shaper(),
@@ -81,21 +83,22 @@ class Run:
 
 
 @asynccontextmanager
-async def published_run(root, *, is_private=False, bytes_max=1 << 30):
+async def published_run(root, *, is_private=False, bytes_max=1 << 30, is_bucket=False):
     async def serve(request):
         run.requests.append(request)
         path = run.folder / request.match_info["path"]
         return await run.handle(request, path) if run.handle else web.FileResponse(path)
 
     app = web.Application()
-    app.router.add_get("/{path:.*}", serve)
+    app.router.add_route("*", "/{path:.*}", serve)
     runner = web.AppRunner(app, shutdown_timeout=0.01)
     await runner.setup()
     await web.TCPSite(runner, "127.0.0.1", 0).start()
     try:
         async with served(BlobStore(root / "server")) as server, asyncio.timeout(120):
-            run = Run(root, server, f"http://127.0.0.1:{runner.addresses[0][1]}", is_private, bytes_max)
-            await run.blobs.load()
+            run = Run(root, server, f"http://127.0.0.1:{runner.addresses[0][1]}", is_private, bytes_max, is_bucket)
+            if not is_bucket:
+                await run.blobs.load()
             server.server.is_published = True
             server.server.use_publisher(run)
             yield run
@@ -123,8 +126,38 @@ async def test_each_blob_is_uploaded_once_for_any_number_of_peers(run):
     assert received == [len(LARGE) + len(SMALL)] * 3
     assert (run.uploaded, run.sent_directly) == (len(LARGE) + len(SMALL), 0)
     digest = run.server.store.put(SMALL).digest
-    assert (run.folder / "state" / f"{digest}.0").read_bytes() == SMALL
+    assert (run.folder / "state" / f"{digest}.0.bin").read_bytes() == SMALL
     assert not any("Authorization" in each.headers for each in run.requests)
+
+
+def test_a_bucket_that_fails_one_request_in_twenty_sends_nobody_to_the_server(tmp_path, monkeypatch):
+    monkeypatch.setenv("AWS_ACCESS_KEY_ID", "id")
+    monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "secret")
+    objects, failed = {}, []
+
+    async def talk():
+        async def bucket(request, path):
+            body = await request.read()
+            if len(run.requests) % 20 == 0:
+                failed.append(request.method)
+                return web.Response(status=(500, 503, 429)[len(failed) % 3])
+            if request.method == "PUT":
+                assert "X-Amz-Trailer" not in request.headers and "X-Amz-Checksum-Crc32" not in request.headers  # GCS
+                objects[path] = body
+            return web.Response(body=objects[path] if request.method == "GET" else b"")
+
+        async with published_run(tmp_path, is_bucket=True) as run:
+            run.handle = bucket
+            contents = [bytes_of(100, seed) for seed in range(35)]
+            await run.download(*contents)
+            await run.download(*contents)
+            assert (run.sent_directly, run.failures, any(run.problems)) == (0, [], False)
+            run.blobs = None
+            gc.collect()
+            assert not any("__aexit__" in each.get_coro().__name__ for each in asyncio.all_tasks()), "not on this loop"
+
+    asyncio.run(talk())
+    assert {"PUT", "GET"} <= set(failed) and len(failed) >= 5
 
 
 @scenario()
@@ -166,16 +199,27 @@ def test_a_damaged_file_is_uploaded_again(tmp_path, damage, is_private):
             await run.download(SMALL)
             (path,) = run.files()
             intact = path.read_bytes()
-            path.write_bytes(damaged) if (damaged := damage(intact)) else path.unlink()
+            damaged = damage(intact)
+
+            async def cache_that_ignores_queries(request, wanted):
+                if wanted != path:
+                    return web.FileResponse(wanted)
+                return web.Response(status=200 if damaged else 404, body=damaged)
+
+            run.handle = cache_that_ignores_queries
             await run.download(SMALL)
-            assert path.read_bytes() == intact
+            await run.download(SMALL)
+            await run.blobs.prune()
+            assert [each.read_bytes() for each in run.files()] == [intact]
             assert (run.uploaded, run.sent_directly) == (2 * len(intact), 0)
 
     asyncio.run(talk())
 
 
 @pytest.mark.parametrize("status", [200, 403, 404, 502])
-def test_a_location_that_stays_wrong_is_avoided(tmp_path, status):
+def test_a_location_that_stays_wrong_is_avoided(tmp_path, monkeypatch, status):
+    monkeypatch.setattr(web_module, "RETRY_WAITS_S", (0, 0))
+
     async def answer(request, path):
         return web.Response(status=status, body=bytes(len(SMALL)))
 
