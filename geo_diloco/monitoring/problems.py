@@ -71,7 +71,8 @@ REMEDIES = {
     "disk_full": "Free space on that peer's disk, and it continues by itself; or raise its --max-disk.",
     "upgrade_needed": "Install the run's version of geo-diloco on that peer, and start it again in its folder.",
     "no_learners": "Start a learner with `geo-diloco join INVITE`; it can take a minute or two to appear.",
-    "learners_paused": "Run `geo-diloco resume` on their machines, wait for their hours, or add learners.",
+    "learners_paused": "Run `geo-diloco resume` on their machines, free their disks, wait for their hours, or add "
+    "learners.",
     "learners_silent": "Check those machines, and their logs for a hung training loop or data source. A machine that "
     "may come and go should join with --volunteer.",
     "work_rejected": "Check their data and hardware; `geo-diloco pardon RUN_DIR PEER` readmits an excluded learner.",

@@ -9,12 +9,17 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
+from itertools import islice
 
 from geo_diloco.manifest import MonoMs, PeerId
 
 WAITING_MAX = 4096
 ABSENT_MS = 60_000
 """For how long a silent machine keeps its place, or its position in the list beyond the pause between its requests."""
+LATE_MS = 10_000
+"""A waiting machine whose request is this late keeps its position, but no free place is held for it."""
+PAUSED_MS = 120_000
+"""For how long a paused learner keeps a place that another machine wants."""
 IDLE_MS = 600_000
 IDLE_SWEEPS = 4
 IDLE_MS_MAX = 3_600_000
@@ -35,6 +40,7 @@ class _Holder:
     idle_since: MonoMs
     idle_since_sweep: float
     merged_mark: int | None = None
+    paused_since: MonoMs | None = None
 
 
 class Places:
@@ -66,7 +72,9 @@ class Places:
             self._holders[peer].heard_at = now
             return 0
         num_ahead = self.waiting.index(peer) if peer in self._waiting else len(self._waiting)
-        if num_ahead < limit - len(self._holders):
+        ahead = enumerate(islice(self._waiting.values(), num_ahead), start=1)
+        num_present = sum(now - asked_at <= ask_again_ms(position) + LATE_MS for position, asked_at in ahead)
+        if num_present < limit - len(self._holders):
             self.admit(peer, now)
             self._waiting.pop(peer, None)
             return 0
@@ -89,6 +97,13 @@ class Places:
     def wait_ms(self, position: int, now: MonoMs) -> int | None:
         """Estimate the wait from the rate at which places were freed. None if none has been."""
         return position * (now - self._counted_since) // len(self._freed_at) if self._freed_at else None
+
+    def note_paused(self, paused: Collection[PeerId], now: MonoMs) -> None:
+        for peer, holder in self._holders.items():
+            if peer not in paused:
+                holder.paused_since = None
+            elif holder.paused_since is None:
+                holder.paused_since = now
 
     def review(
         self, merged_marks: Mapping[PeerId, int], excused: Collection[PeerId], limit: int, sweeps: float, now: MonoMs
@@ -122,6 +137,8 @@ class Places:
         holder.heard_at = now
 
     def _is_idle(self, holder: _Holder, now: MonoMs) -> bool:
+        if holder.paused_since is not None and now - holder.paused_since >= PAUSED_MS:
+            return True
         idle_ms = now - holder.idle_since
         has_missed_rounds = self._sweeps - holder.idle_since_sweep >= IDLE_SWEEPS
         return idle_ms >= (IDLE_MS if has_missed_rounds else IDLE_MS_MAX)

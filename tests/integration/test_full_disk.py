@@ -76,7 +76,10 @@ def test_a_full_disk_is_reported_once_by_its_owner(tmp_path: Path) -> None:
             own_start, other_start = len(owner.output()), len(other.output())
             fill(inside / "filler")
             wait_until(lambda: bool(disk_lines(owner, own_start)), "the report")
-            advance(steps=80)
+            if owner is learner:
+                wait_until(lambda: poll_status(url, timeout_s=60).learners[0].state == "paused", "the pause")
+            else:
+                advance(steps=80)
             os.remove(inside / "filler")
             wait_until(lambda: b"space again" in owner.output(), "the recovery")
             advance(commits=8)

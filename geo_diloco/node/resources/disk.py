@@ -75,6 +75,10 @@ class DiskMonitor:
         store.on_full = self._check
         log.is_redundant = self._is_redundant
 
+    @property
+    def is_full(self) -> bool:
+        return self._needed > 0
+
     async def run(self) -> None:
         while True:
             began = time.monotonic()

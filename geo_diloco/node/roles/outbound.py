@@ -217,6 +217,8 @@ class OutboundNode(Node):
             return
         self._spawn(self._credit.run(self._syncer_connection), name="own credit")
         self._spawn(self._waits.wait_for_places(self.join.place_seeker()), name="waiting list")
+        self._spawn(self._waits.pause_while_disk_is_full(), name="full disk")
+        self._spawn(self._waits.watch_published_end(self.join.check_published_end), name="published end")
         self._spawn(self._waits.explain_first_merge(), name="first merge")
         self._spawn(self._waits.explain_missing_syncer(), name="missing syncer")
         if self.core.rules.keeps_quality:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 
 from geo_diloco.common.observability import duration_text
 from geo_diloco.learner.lifecycle.control import TrainingControl
@@ -11,12 +11,13 @@ from geo_diloco.node.context import NodeContext
 from geo_diloco.node.handlers.follower import FollowerHandler
 from geo_diloco.node.handlers.reconnect import Reconnector
 from geo_diloco.node.services.backlog import BacklogGate
-from geo_diloco.node.startup.waiting_list import RETRY_S, PlaceSeeker
+from geo_diloco.node.startup.waiting_list import END_CHECK_S, RETRY_S, PlaceSeeker
 from geo_diloco.protocol.learner.downlink import WINDOW_MS
 from geo_diloco.runtime.driver import Driver
 
 REST_REASON = "this learner would not bring the end of the run nearer"
 PLACE_REASON = "the run is full"
+DISK_REASON = "the disk is full"
 POLL_S = 0.5
 REMIND_S = 300.0
 MOVED_S = 10.0
@@ -25,6 +26,8 @@ MEASURE_S = 10.0
 HELD_COMMITS_MAX = 1024
 """A resting learner keeps the commits that it has not applied in memory, so it catches up once it has this many."""
 SYNCERLESS_S = 5.0
+DISK_FULL_S = 10.0
+"""A disk that is full for less than this, as during a checkpoint, causes no pause."""
 QUICK_S = 30.0
 """A first merge that comes sooner than this needs no explanation."""
 
@@ -64,6 +67,27 @@ class Waits:
             self._reconnector.may_search.set()
             self._follower.release(PLACE_REASON)
             self._control.resume(PLACE_REASON)
+
+    async def pause_while_disk_is_full(self) -> None:
+        """Work that can't be stored can't be sent. The pause also lets a waiting machine have the place."""
+        full_s = 0.0
+        while True:
+            await asyncio.sleep(POLL_S)
+            full_s = full_s + POLL_S if self._ctx.disk.is_full else 0.0
+            if full_s >= DISK_FULL_S:
+                self._control.pause(DISK_REASON)
+            else:
+                self._control.resume(DISK_REASON)
+
+    async def watch_published_end(self, check: Callable[[], Awaitable[None]]) -> None:
+        """Call `check` while there is no syncer. A machine that slept through the end finds nobody else to tell it."""
+        was_connected = True
+        while True:
+            await asyncio.sleep(END_CHECK_S)
+            is_connected = bool(self._reconnector.connection)
+            if not (is_connected or was_connected) and self._driver.core.ledger.finished is None:
+                await check()
+            was_connected = is_connected
 
     # ---- resting
 

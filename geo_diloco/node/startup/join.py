@@ -183,11 +183,16 @@ class JoinContext:
     async def take_place(self) -> None:
         """Wait until the run has room. Raises RunOverError if it ends first, and RefusedError for a used-up invite."""
         seeker = self.place_seeker()
-        answer = await seeker.wait(self.url)
+        answer = await seeker.wait(self.url, self.check_published_end)
         if answer.is_finished and seeker.has_waited:
             raise RunOverError("the run finished while this machine waited for a place; nothing was downloaded")
         if answer.places:
             self.place_keeper = asyncio.create_task(seeker.keep(), name="place")
+
+    async def check_published_end(self) -> None:
+        """Raise RunOverError if the run's public page says that it has ended."""
+        if message := await _published_end(self):
+            raise RunOverError(message)
 
     async def stop_keeping_place(self) -> None:
         await cancel_all([] if self.place_keeper is None else [self.place_keeper])

@@ -18,6 +18,8 @@ from geo_diloco.runtime.wire.urls import pinned, url_from_address
 NOT_NOW = "not-now"
 ANSWER_S = 20.0
 RETRY_S = 2.0
+END_CHECK_S = 15.0
+"""How often a machine without a syncer looks whether the public page says that the run has ended."""
 KEEP_S = ABSENT_MS / 4000
 REMIND_S = 300.0
 MOVED_S = 10.0
@@ -39,13 +41,21 @@ class PlaceSeeker:
         """The time and the position of the last line."""
         self.has_waited = False
 
-    async def wait(self, first: str = "") -> PlaceAnswer:
-        """Return once this machine may take part, or the run is finished. Raises AccessDenied for a used-up invite."""
+    async def wait(self, first: str = "", check_end: Callable[[], Awaitable[None]] | None = None) -> PlaceAnswer:
+        """Return once this machine may take part, or the run is finished. Raises AccessDenied for a used-up invite.
+
+        `check_end` is called now and then while no syncer answers.
+        """
         self._noted = None
+        now = asyncio.get_running_loop().time
+        check_at = now() + END_CHECK_S
         while True:
             answer = await self._ask_for_room(first) or await self._ask()
             if answer is not None and not answer.position:
                 break
+            if answer is None and check_end is not None and now() >= check_at:
+                check_at = now() + END_CHECK_S
+                await check_end()
             self._note(answer)
             await asyncio.sleep(RETRY_S if answer is None else ask_again_ms(answer.position) / 1000)
         if self.has_waited and not answer.is_finished:

@@ -1,6 +1,16 @@
 """Who gets a place in a full run, and who loses one."""
 
-from geo_diloco.protocol.places import ABSENT_MS, IDLE_MS, IDLE_MS_MAX, IDLE_SWEEPS, WAITING_MAX, Places
+from geo_diloco.protocol.places import (
+    ABSENT_MS,
+    IDLE_MS,
+    IDLE_MS_MAX,
+    IDLE_SWEEPS,
+    LATE_MS,
+    PAUSED_MS,
+    WAITING_MAX,
+    Places,
+    ask_again_ms,
+)
 
 
 def full(waiting="bc", weights_bytes=0):
@@ -64,3 +74,20 @@ def test_a_machine_that_never_connects_gets_the_time_for_its_download_and_no_mor
     for now, evicted in ((IDLE_MS_MAX + 999_999, []), (IDLE_MS_MAX + 1_000_000, ["a"])):
         places.ask("a", 1, now)
         assert review(places, now, {}) == evicted
+
+
+def test_no_free_place_is_held_for_one_that_has_stopped_asking():
+    places = full()
+    late = ask_again_ms(1) + LATE_MS + 1
+    places.leave("a", 0)
+    assert places.ask("c", 1, late - 1) == 2
+    assert places.ask("c", 1, late) == 0
+    assert places.ask("b", 1, late) == 1
+
+
+def test_a_paused_learner_soon_gives_its_place_to_one_that_waits():
+    places = full()
+    for now, paused in ((0, "a"), (PAUSED_MS - 1, ""), (PAUSED_MS, "a"), (2 * PAUSED_MS - 1, "a")):
+        places.note_paused(paused, now)
+        assert not review(places, now, {"a": 7})
+    assert review(places, 2 * PAUSED_MS, {"a": 7}) == ["a"]
