@@ -12,7 +12,7 @@ import os
 import sys
 import threading
 import time
-from contextlib import redirect_stdout
+from contextlib import redirect_stdout, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -20,7 +20,7 @@ import typer
 
 from geo_diloco.cli import options
 from geo_diloco.cli.group_run import Detach, refuse_addresses, serve_to_group
-from geo_diloco.cli.monitor.dashboard import DashboardFlag, DashboardListen, optional_dashboard
+from geo_diloco.cli.monitor.dashboard import DASHBOARD_FILE, DashboardListen, optional_dashboard
 from geo_diloco.cli.monitor.notices import keep_talking
 from geo_diloco.cli.options import peer_config, say
 from geo_diloco.cli.runs import OWNER, locate
@@ -49,7 +49,9 @@ def start(
         str | None,
         typer.Option(help="Device that measures held-out loss: cpu, cuda[:N], xpu[:N] or mps. [default: cpu]"),
     ] = None,
-    dashboard: DashboardFlag = False,
+    dashboard: Annotated[
+        bool | None, typer.Option("--dashboard/--no-dashboard", help="Serve a web page that shows the run.")
+    ] = None,
     dashboard_listen: DashboardListen = None,
     hide_invite: Annotated[
         bool,
@@ -72,7 +74,11 @@ def start(
         refuse_addresses(flags)
     elif source.is_file():
         source = _source_to_serve(source, settings.run_dir)
-    with optional_dashboard(dashboard, dashboard_listen) as page:
+    if dashboard is None and dashboard_listen is None and (source / DASHBOARD_FILE).is_file():
+        dashboard, dashboard_listen = True, (source / DASHBOARD_FILE).read_text("utf-8") or None
+    elif source.is_dir():
+        (source / DASHBOARD_FILE).unlink(missing_ok=True)
+    with optional_dashboard(bool(dashboard), dashboard_listen) as page:
         _serve(source, group, settings, page, detach=detach, as_json=as_json, hide_invite=hide_invite)
 
 
@@ -158,6 +164,8 @@ def _serve(
             threading.Thread(target=_warn_if_unreachable, args=(info,), name="reachability", daemon=True).start()
         if page is not None:
             page.watch_on_demand(info.run_dir)
+            with suppress(OSError):
+                (info.run_dir / DASHBOARD_FILE).write_text(page.listen, "utf-8")
 
     if group is not None:
         with redirect_stdout(sys.stderr if as_json else stdout):

@@ -12,6 +12,7 @@ from geo_diloco.runtime.wire.status import ChangeInfo, RuleInfo, rule_infos
 
 VALUE_CHARACTERS_MAX = 80
 TEXT_CHARACTERS_MAX = 400
+_LIMITS = ("tokens", "commits", "minutes")
 
 
 def current_changes(status: PeerStatus, rollback: int) -> list[ChangeInfo]:
@@ -21,7 +22,11 @@ def current_changes(status: PeerStatus, rollback: int) -> list[ChangeInfo]:
     if cooled_at := cooldown_seq(rules):
         settings[cooled_at] = ["cooldown"]
     for name, rule in amended_settings(rules).items():
-        settings.setdefault(rule.amended_at or 0, []).append(f"{name}={_shortened(value_text(rule.value))}")
+        if rule.amended_at != cooled_at or name not in _LIMITS:
+            settings.setdefault(rule.amended_at or 0, []).append(f"{name}={_shortened(value_text(rule.value))}")
+        elif rule.value:
+            end = tokens_text(float(rule.value)) if name == "tokens" else value_text(rule.value)
+            settings[cooled_at or 0][0] += f" until {end} {name}"
     changes = [_change(status, seq, "amendment", ", ".join(texts)) for seq, texts in settings.items()]
     if rollback:
         changes.append(_change(status, rollback, "rollback", ""))

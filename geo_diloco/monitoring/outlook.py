@@ -63,7 +63,7 @@ def rate_text(per_s: float) -> str:
 def share_text(share: float) -> str:
     """Format the completed share of a run. The first percent of a long one takes hours."""
     if share >= 0.01 or share <= 0:
-        return f"{share:.0%}"
+        return f"{min(share, 0.99) if share < 1 else share:.0%}"
     return f"{share:.2%}" if share >= 0.0001 else "under 0.01%"
 
 

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
+import json
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import replace
 from itertools import islice
 from typing import Any, Protocol
@@ -18,7 +21,7 @@ from geo_diloco.node.backup.scheduler import BackupScheduler
 from geo_diloco.node.context import NodeContext
 from geo_diloco.node.folder.corpus_summary import read_summary
 from geo_diloco.node.folder.evaluators import newest_evaluators
-from geo_diloco.node.folder.finished import last_status
+from geo_diloco.node.folder.finished import HISTORY_FILE, saved_history
 from geo_diloco.node.handlers.answers import AnswerKeeper
 from geo_diloco.node.handlers.evaluation import EvaluationResults
 from geo_diloco.node.handlers.follower import FollowerHandler
@@ -53,6 +56,7 @@ from geo_diloco.runtime.net.client import fetch_status
 from geo_diloco.runtime.net.control import ControlLink
 from geo_diloco.runtime.server.app import HttpServer
 from geo_diloco.runtime.server.responses import Refusal
+from geo_diloco.runtime.storage.disk import atomic_write
 from geo_diloco.runtime.transfer.context import TransferContext
 from geo_diloco.runtime.transfer.sources import SourcePool
 from geo_diloco.runtime.wire.credit import OwnCredit, PeopleExchange, PersonClaim
@@ -158,7 +162,7 @@ class Endpoints:
         self.disk_bytes = 0
         self.late_heldout: list[tuple[Seq, float]] = []
         """Losses measured after the chain ended."""
-        earlier = last_status(ctx.run_dir)
+        earlier = saved_history(ctx.run_dir)
         self.history = RunHistory(earlier, ctx.log, lambda: self._node.links.names.current(), self._syncers_status)
         self.evaluation = EvaluationResults(AnswerKeeper(ctx, earlier.answers))
         self.credit = CreditService(ctx, lambda: self._node.core.ledger)
@@ -281,6 +285,14 @@ class Endpoints:
         """The bytes of blobs that this peer's server has received and sent."""
         return self._server.counters.blob_in + self._server.counters.blob_out
 
+    async def save_history(self) -> None:
+        """Keep the curves and the model's answers through a crash. The chain has neither."""
+        answers = self.evaluation.answers.answers
+        history = RunStatus(seq=self._node.core.ledger.seq, answers=answers, **self.history.fields())
+        path = self._ctx.run_dir.root / HISTORY_FILE
+        with suppress(OSError):  # the disk monitor reports a full disk
+            await asyncio.to_thread(atomic_write, path, json.dumps(history.to_json()).encode(), syncs=False)
+
     def status(self) -> dict[str, Any]:
         ctx, served, asked = self._ctx, self._server.counters, self._transfers.counters
         self.counters.bytes_in = served.blob_in + served.control_in + asked.blob_in + asked.control_in
@@ -291,6 +303,9 @@ class Endpoints:
         now = node.driver.now()
         status = node.core.status(now)
         status = replace(status, heldout=(*status.heldout, *self.late_heldout))
+        if revoked := set(ctx.policy.current.revoked_peers):  # nobody should miss them
+            left = (replace(each, said_goodbye=True) if each.peer in revoked else each for each in status.learners)
+            status = replace(status, learners=tuple(left))
         self.history.note_changes(status, node.core.ledger)
         activity = node.meter.activity(now / 1000)
         if why := self._why_full(activity.idle_s):

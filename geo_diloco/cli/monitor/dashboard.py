@@ -17,6 +17,8 @@ from geo_diloco.errors import ConfigError
 if TYPE_CHECKING:
     from geo_diloco.tools.admin.dashboard import Dashboard
 
+DASHBOARD_FILE = "dashboard-listen"
+"""The file in a founder's folder by which `start` serves the page again. It has the address, if one was given."""
 _DEFAULT = "[default: 127.0.0.1:31380, or a free port]"
 DashboardFlag = Annotated[bool, typer.Option("--dashboard", help="Serve a web page that shows the run.")]
 DashboardListen = Annotated[

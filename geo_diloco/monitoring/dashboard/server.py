@@ -57,9 +57,11 @@ class DashboardServer:
                 text = "Unknown host name. Use the IP address, or run `geo-diloco dashboard --allow-host NAME`.\n"
                 return web.Response(status=421, text=text, headers=_HEADERS)
             secret, has_slash, name = request.match_info["path"].partition("/")
-            if not (has_slash and secret.isascii() and secrets.compare_digest(secret, self._secret)):
+            if not (secret.isascii() and secrets.compare_digest(secret, self._secret)):
                 text = "Open the whole address that the command has printed. It changes with each start.\n"
                 raise web.HTTPNotFound(text=text, headers=_HEADERS)
+            if not has_slash:  # the page names its files relative to its folder
+                raise web.HTTPFound(f"{secret}/", headers=_HEADERS)
             if name == "status.json":
                 response = web.json_response(text=page_json(source()), headers=_HEADERS | {"Cache-Control": "no-store"})
                 response.enable_compression()

@@ -42,6 +42,7 @@ from geo_diloco.runtime.wire.status import (
 
 LATE_FILE = "heldout.json"
 SETBACKS_FILE = "setbacks.json"
+HISTORY_FILE = "history.json"
 _MEASURED = ("heldout_sources", "metrics", "prompts", "answers", "training", "sites", "changes", "names", "machines")
 """The status fields that are not in the chain, and so come from the peer's last saved status."""
 
@@ -210,6 +211,11 @@ def partial_ledger(entries: Sequence[Entry]) -> Ledger:
 def last_status(folder: RunDir) -> RunStatus:
     """Read the status that the peer wrote when it left. It has what the chain lacks: times and host names."""
     return _read_status(folder.summary)
+
+
+def saved_history(folder: RunDir) -> RunStatus:
+    """Read the curves and answers that the peer saved last: when it left, or shortly before it was killed."""
+    return max(last_status(folder), _read_status(folder.root / HISTORY_FILE), key=lambda each: each.seq)
 
 
 def _read_status(path: Path) -> RunStatus:

@@ -268,7 +268,7 @@ class ListeningNode(Node):
         self._spawn(relays.report_outages(self.driver), name="missed relays")
         self._spawn(self._maintain(self.compactor.proof), name="maintenance")
         self._spawn(self._endpoints.lag.run(), name="lag")
-        self._spawn(self._endpoints.history.run(self.driver), name="history")
+        self._spawn(self._endpoints.history.run(self.driver, self._endpoints.save_history), name="history")
         credit = self._endpoints.credit
         self._spawn(credit.keep_saved(), name="credit")
         self._spawn(credit.follow_syncer(self.transfers.session, self._syncer_connection), name="people")

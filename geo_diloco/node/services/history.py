@@ -23,6 +23,7 @@ from geo_diloco.runtime.wire.status import ChangeInfo, LearnerInfo, RunStatus, S
 
 SAMPLE_S = 2.0
 COPY_EVERY_SAMPLES = 30
+SAVE_EVERY_SAMPLES = 5
 ROWS_MAX = 512
 SITES_MAX = 12
 SITE_ROWS_MAX = 256
@@ -47,7 +48,7 @@ class RunHistory:
         names: Callable[[], PeerNames],
         syncers_status: Callable[[], Awaitable[RunStatus | None]],
     ) -> None:
-        """`earlier` is the status with which this peer last left. `names` returns what to call each peer."""
+        """`earlier` is the history that this peer saved last. `names` returns what to call each peer."""
         self._log = log
         self._names = names
         self._syncers_status = syncers_status
@@ -63,10 +64,12 @@ class RunHistory:
         changes = [self._changes[seq] for seq in sorted(self._changes)]
         return {"training": list(self._training), "sites": list(self._sites.values()), "changes": changes}
 
-    async def run(self, driver: Driver) -> None:
+    async def run(self, driver: Driver, save: Callable[[], Awaitable[None]]) -> None:
         core = driver.core
         samples = 0
         while True:
+            if samples % SAVE_EVERY_SAMPLES == 0 and core.ledger.finished is None:
+                await save()
             await asyncio.sleep(SAMPLE_S)
             samples += 1
             status = core.status(driver.now())

@@ -17,6 +17,7 @@ from geo_diloco.node.api.thread import NodeThread
 from geo_diloco.node.folder.finished import recorded_run_end
 from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.runtime.wire.invite import Invite
+from geo_diloco.runtime.wire.urls import host_port
 from geo_diloco.tools.admin.watch import StatusWatcher
 
 IDLE_S = 60.0
@@ -31,6 +32,7 @@ class Dashboard:
 
     def __init__(self, address: tuple[str, int] | None = None, allowed_hosts: Collection[str] = ()) -> None:
         self.server = DashboardServer(address, allowed_hosts)
+        self.listen = "" if address is None else host_port(*address)
         self._stack = AsyncExitStack()
         self._watcher: StatusWatcher | None = None
         self._error = ""

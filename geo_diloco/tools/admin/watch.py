@@ -30,6 +30,7 @@ STALE_S = 10.0
 """A status counts as stale once the next one is overdue by this many seconds."""
 DISCOVER_S = 3.0
 RETRY_S = 30.0
+AFTER_END_S = 10.0
 PROBE_S = 5.0
 """How often the folder's lock is tested during an outage."""
 ADDRESSES_MAX = 48
@@ -130,7 +131,7 @@ class StatusWatcher:
         return time.monotonic() - self._received_at > self._interval_s + seconds
 
     async def _run(self) -> None:
-        while not self._is_finished:
+        while True:
             try:
                 await self._follow()
             except (GeoDilocoError, OSError) as exc:  # a refused credential may be renewed
@@ -138,17 +139,27 @@ class StatusWatcher:
                 await asyncio.sleep(RETRY_S)
 
     async def _follow(self) -> None:
-        """Poll until the run is finished and its peer has left, because the last losses can arrive after the end."""
+        """Poll beyond the end, because the last losses can arrive after it, and the owner can extend the run."""
         async with (
             signed_session(self._target.principal(), self._target.urls()) as session,
             aclosing(PeerPoller(session, self._target.invite, self._on_status)) as poller,
         ):
-            while not (self._is_finished and self._is_late(STALE_S)):
-                if self._has_source():
+            while True:
+                if self._is_finished and self._is_late(STALE_S):
+                    await self._look_after_end(poller)
+                elif self._has_source():
                     poller.poll([self._url], everyone=False)
                 else:
                     await self._search(poller)
                 await asyncio.sleep(self._interval_s)
+
+    async def _look_after_end(self, poller: PeerPoller) -> None:
+        """Nobody serves the run. Ask where it was served, and read the folder again, since a name may be hidden."""
+        poller.poll([self._url, *self._target.urls()], everyone=False)
+        await asyncio.sleep(AFTER_END_S)
+        ended = await asyncio.to_thread(ended_status, self._target.invite.run, self._target.folders)
+        if ended and self._is_finished and self._is_late(STALE_S):
+            self._status = ended
 
     def _has_source(self) -> bool:
         return self._is_finished or (
@@ -195,7 +206,7 @@ class StatusWatcher:
 
     def _on_status(self, peer: LocatedPeer) -> None:
         old, new = self._status, peer.status
-        if self._is_finished and not new.finished:
+        if old is not None and old.finished and not new.finished and new.term <= old.term:
             return
         if old is None or old.peer == new.peer or syncer_rank(new) > syncer_rank(old) or self._is_late(2 * LATE_S):
             self._url, self._has_read_chain = peer.url, False

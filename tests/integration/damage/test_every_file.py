@@ -46,6 +46,7 @@ COMMON += ["dht/*", "blobs/*:old-update", "blobs/*:new-update"]
 SERVER = [
     "addresses.json",
     "chain-base.jsonl",
+    "history.json",
     "invite.txt",
     "names.json",
     "people.jsonl",

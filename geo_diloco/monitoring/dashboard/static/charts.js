@@ -89,7 +89,7 @@ function showChanges({ changes }) {
 }
 
 function showSites(status, unit) {
-  const sites = status.sites.slice(0, SITE_COLORS.length).sort((a, b) => a.name.localeCompare(b.name));
+  const sites = status.sites.slice(0, SITE_COLORS.length).sort((a, b) => a.peer.localeCompare(b.peer));
   byId("sites-card").hidden = !sites.length;
   fill("sites", ...sites.map(({ name }) => element("li", {}, element("bdi", {}, name))));
   [...byId("sites").children].forEach((item, index) => item.style.setProperty("--site", SITE_COLORS[index]));

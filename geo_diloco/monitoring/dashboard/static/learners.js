@@ -64,9 +64,9 @@ function showCredit({ people, tokens, leaders }) {
 function stateOf(learner, standing, finished, isStale) {
   const reason = standing && `${standing.rejected} rejected: ${standing.reason}`;
   if (standing?.state === "excluded") return { state: "excluded", tone: "bad", reason };
-  if (finished) return { state: "finished", tone: "", reason };
+  if (finished) return { state: "took part", tone: "", reason };
   if (learner.connected === undefined) return { state: isStale ? "unknown" : "left", tone: "", reason };
-  if (!learner.connected && learner.is_volunteer) return { state: "left", tone: "", reason };
+  if (!learner.connected && (learner.is_volunteer || learner.has_left)) return { state: "left", tone: "", reason };
   if (!learner.connected) return { state: "disconnected", tone: "warn", reason };
   const isMissed = learner.doing_code === "silent" && !learner.is_volunteer;
   return { state: learner.doing || "connected", tone: standing || isMissed ? "warn" : "", reason };
@@ -80,7 +80,7 @@ function compare(first, second) {
 
 function draw() {
   const query = byId("filter").value.trim().toLowerCase();
-  const rows = view.rows.filter((row) => `${row.name} ${row.id} ${row.peer} ${row.state}`.toLowerCase().includes(query));
+  const rows = view.rows.filter((row) => `${row.name} ${row.id} ${row.peer} ${row.person ?? ""} ${row.state}`.toLowerCase().includes(query));
   const lastPage = Math.max(0, Math.ceil(rows.length / PAGE_SIZE) - 1);
   view.page = Math.min(view.page, lastPage);
   const start = view.page * PAGE_SIZE;

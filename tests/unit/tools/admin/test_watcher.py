@@ -57,3 +57,25 @@ def test_frequent_answers_do_not_speed_up_the_updates(tmp_path, monkeypatch):
 
     monkeypatch.setattr(watch.StatusWatcher, "_run", search)
     asyncio.run(go())
+
+
+def test_a_finished_run_is_followed_again_once_it_is_extended(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    monkeypatch.setattr(watch, "STALE_S", 0.1)
+    monkeypatch.setattr(watch, "AFTER_END_S", 0.05)
+    monkeypatch.setattr(watch, "DISCOVER_S", 600)
+
+    async def go():
+        async with served(BlobStore(tmp_path / "a")) as peer, asyncio.timeout(60):
+            peer.port.more_status = {"run": RUN, "term": 1, "finished": True}
+            async with watch.StatusWatcher(LOCAL, [address_from_url(peer.url)], interval_s=0.05) as watcher:
+                while not (await watcher.next()).status:
+                    pass
+                peer.port.more_status = {"run": RUN, "term": 1}  # as a peer that has not heard of the end would say
+                while (seen := await watcher.next()).age_s < 0.5:
+                    assert seen.status.finished
+                peer.port.more_status = {"run": RUN, "term": 2}
+                while (await watcher.next()).status.finished:
+                    pass
+
+    asyncio.run(go())
