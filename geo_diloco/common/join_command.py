@@ -26,6 +26,7 @@ _UV_INSTALL = f"tool install --python {PYTHON_VERSION} --torch-backend cpu --wit
 uv's own choice ignores the age of an NVIDIA card, takes integrated graphics for a GPU, and lacks the build for ROCm.
 """
 _DOCKER_RUN = "docker run --rm -it --gpus all --stop-timeout 30 -v geo-diloco:/var/lib/geo-diloco"
+NAME_FLAG = " --name NAME"
 _BUILT_IMAGE = "geo-diloco-learner"
 
 
@@ -127,4 +128,4 @@ def commands_from(source: PackageSource | None, invite: str) -> dict[str, str]:
 
 
 def _arguments(invite: str, quote: Callable[[str], str]) -> str:
-    return f"{quote(invite)} --volunteer --name NAME"
+    return f"{quote(invite)} --volunteer{NAME_FLAG}"

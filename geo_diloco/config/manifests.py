@@ -33,6 +33,7 @@ from geo_diloco.manifest import (
     SOURCES_MAX,
     TOKEN_IDS_MAX,
     WEIGHT_MAX,
+    AboutSpec,
     AdaptiveSpec,
     Asset,
     ChatSpec,
@@ -72,6 +73,7 @@ DESCRIPTIONS_MAX = 1024
 _TEMPLATES = ("system", "prompt", "answer", "text")
 _PATHS = ("each", "best", "text_field", "prompt_field", "answer_field")
 _NAME_LISTS = ("option_fields", "context_fields", "untrained_if", "end_tokens")
+_LINK = {"pattern": r"^(https?://[^\s<>]{1,300})?$", "description": "a URL that begins with https:// or http://"}
 _METRIC = {"max_length": 100, "description": 'a logged name of up to 100 characters, such as "reward"'}
 _SOURCE_LIMITS: dict[str, dict[str, Any]] = {
     **dict.fromkeys(("source", "text_field", "messages_field", "prompt_field", "answer_field"), _NOT_EMPTY),
@@ -157,6 +159,14 @@ _LIMITS: dict[type, dict[str, dict[str, Any]]] = {
         "carry_cap": {"gt": 0.0, "le": 1e6},
         "rounds_in_flight_max": {"ge": 1, "le": 1024},
     },
+    AboutSpec: {
+        "description": {"max_length": 1000},
+        "owner": {"max_length": 200},
+        "data": {"max_length": 1000},
+        "license": {"pattern": r"^[\w.+-]{0,64}$", "description": 'an identifier such as "apache-2.0"'},
+        "link": _LINK,
+        "model_url": _LINK,
+    },
     ScriptSpec: {"maximize": _METRIC, "minimize": _METRIC, "epochs": {"ge": 0.0, "le": 10_000}},
     OuterSpec: {"gain_max": {"ge": 0.0, "le": 1e6}},
     CodecSpec: {"block": {"ge": 16, "le": 4096}, "density": {"ge": DENSITY_MIN, "le": DENSITY_MAX}},
@@ -232,6 +242,7 @@ def _file_model() -> type[BaseModel]:
     for key, spec in _SECTIONS.items():
         model = _section(spec)
         fields[key] = (model, Field(default_factory=model))
+    fields["about"] = (_section(AboutSpec), None)
     fields["adaptive"] = (_section(AdaptiveSpec) | None, None)
     fields["script"] = (_section(ScriptSpec), None)
     fields["codec"] = (legs, Field(default_factory=legs))
@@ -406,6 +417,7 @@ def _from_values(values: Mapping[str, Any], *, source: str, founded: bool) -> Ru
         codec_up=_spec_from(parsed.codec.up, CodecSpec),
         codec_up_choices=tuple(_spec_from(each, CodecSpec) for each in parsed.codec.up_choices),
         codec_down=_spec_from(parsed.codec.down, CodecSpec),
+        about=parsed.about and _spec_from(parsed.about, AboutSpec),
         adaptive=parsed.adaptive and _spec_from(parsed.adaptive, AdaptiveSpec),
         script=parsed.script and _spec_from(parsed.script, ScriptSpec),
         **sections,

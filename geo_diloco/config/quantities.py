@@ -66,6 +66,7 @@ def num_tokens(text: str) -> int:
 def tokens_text(count: float) -> str:
     """Return three digits of a count, in a form that `num_tokens` reads."""
     units = {"T": 10**12, "B": 10**9, "M": 10**6, "k": 10**3}
+    count = float(f"{count:.3g}")  # 999.7M is 1B
     unit = next((name for name, size in units.items() if count >= size), "")
     return f"{float(f'{count / units.get(unit, 1):.3g}'):g}{unit}"
 

@@ -514,6 +514,22 @@ SCRIPT_SHARES = 256
 
 
 @dataclass(frozen=True, kw_only=True)
+class AboutSpec:
+    """What the owner tells the public, on the run's page and in the model's card."""
+
+    description: str = ""
+    owner: str = ""
+    link: str = ""
+    """The project's own page."""
+    data: str = ""
+    """What the corpus is, and where it comes from."""
+    license: str = ""
+    """The model's licence, by the hub's identifier, such as `apache-2.0`."""
+    model_url: str = ""
+    """Where the finished model will be."""
+
+
+@dataclass(frozen=True, kw_only=True)
 class ScriptSpec:
     """A run whose learners' script brings the data and the objective. Its work is counted in samples, not tokens."""
 
@@ -582,6 +598,8 @@ class RunManifest:
 
     name: str = "run"
     """The run's display name."""
+    about: AboutSpec | None = field(default=None, metadata=OPTIONAL, repr=False)
+    """The texts and links for the public page and the model's card."""
     model: ModelSpec = field(default_factory=ModelSpec)
     """The model to train."""
     data: DataSpec = field(default_factory=DataSpec)

@@ -14,7 +14,7 @@ from geo_diloco.config.manifests import template_text
 from geo_diloco.config.quantities import bytes_per_s, num_tokens, parse_flag
 from geo_diloco.config.validation import shown
 from geo_diloco.errors import ConfigError
-from geo_diloco.manifest import LoraSpec, RunManifest, StopSpec
+from geo_diloco.manifest import AboutSpec, LoraSpec, RunManifest, StopSpec
 from geo_diloco.planning.data_keys import data_keys
 from geo_diloco.planning.recipes.manifest_text import run_name, script_manifest_text, script_run_text
 from geo_diloco.planning.request import RunRequest, given_with, option_flag
@@ -114,7 +114,10 @@ def plan_run(
     else:
         plan = RunPlan(manifest=config.manifest_from_toml(config.manifest_template()), to_toml=template_text)
     manifest = replace(plan.manifest, name=distinct_name(plan.manifest.name))
-    plan = replace(plan, manifest=replace(manifest, admission="open" if request.public else "token"))
+    about = AboutSpec() if request.public and request.needs_recipe else None
+    if earlier is not None and (told := earlier.about) is not None:
+        about = AboutSpec(owner=told.owner, link=told.link, license=told.license)
+    plan = replace(plan, manifest=replace(manifest, about=about, admission="open" if request.public else "token"))
     _check_rank(request, plan.as_written())  # nothing may be written that `start` would refuse
     return plan
 

@@ -22,6 +22,8 @@ HOMES: dict[str, tuple[str, ...]] = {
     "cryptography": ("runtime/wire/cache.py", "runtime/wire/credentials.py", "runtime/wire/identity.py"),
     "datasets": ("data/",),
     "fsspec": ("node/backup/location.py", "data/"),
+    "s3fs": ("node/backup/location.py",),
+    "botocore": ("node/backup/location.py",),
     "hivemind": ("runtime/bootstrap/overlay.py", "runtime/discovery/dht.py"),
     "huggingface_hub": (
         "data/",

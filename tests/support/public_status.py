@@ -2,6 +2,8 @@
 
 import math
 
+from geo_diloco.manifest import AboutSpec
+from geo_diloco.monitoring.public_page.summary import VolunteerNeeds
 from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.runtime.wire.status import RunStatus
 from tests.support.status_document import RUN
@@ -10,6 +12,17 @@ MARKUP = "<img src=x onerror=alert(1)></td><b>{{ 7*7 }}"
 NAMES = ["Ash", MARKUP, "", "Érable | Team 北", "W" * 64, "مجموعة التدريب", *(f"volunteer {n}" for n in range(94))]
 SECRETS = ["192.0.2.7", "/srv/run", "someones-laptop"]
 INVITE = Invite(run=RUN, bootstraps=(), bootstrap_urls=("http://192.0.2.7:31331",), tls=True).to_string()
+ABOUT = AboutSpec(
+    description=f"A small model that answers questions about gardening. {MARKUP}",
+    owner="The garden club",
+    link="https://example.org/garden",
+    data="Books whose copyright has expired.",
+    license="apache-2.0",
+    model_url="https://example.org/garden/model",
+)
+NEEDS = VolunteerNeeds(
+    gpu=14 * 10**9, memory=9 * 10**9, disk=25 * 10**9, download=4 * 10**9, per_sweep=10**8, num_fragments=4
+)
 
 
 def public_status(**changes):

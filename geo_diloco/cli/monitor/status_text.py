@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from pathlib import Path
 from typing import Any
 
 from geo_diloco.cli.wrapping import wrapped
@@ -150,9 +151,10 @@ def _loss_age(status: RunStatus) -> str:
 
 
 def _export_text(status: RunStatus) -> str:
-    from geo_diloco.node.folder.finished import model_text
+    from geo_diloco.node.folder.finished import model_text, unfinished_page_advice
+    from geo_diloco.node.folder.rundir import RunDir
 
-    return model_text(status)
+    return "\n".join(filter(None, (unfinished_page_advice(RunDir(Path(status.from_folder))), model_text(status))))
 
 
 def _refused_lines(status: RunStatus) -> list[str]:

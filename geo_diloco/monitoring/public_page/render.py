@@ -7,14 +7,14 @@ import hashlib
 import json
 import time
 from dataclasses import asdict
-from functools import cache
+from functools import cache, partial
 from importlib.resources import files
 from typing import NamedTuple
 
 import jinja2
 
-from geo_diloco.common.join_command import join_commands
-from geo_diloco.common.observability import duration_text
+from geo_diloco.common.join_command import NAME_FLAG, join_commands
+from geo_diloco.common.observability import duration_text, size_text
 from geo_diloco.config.quantities import tokens_text
 from geo_diloco.monitoring.outlook import share_text
 from geo_diloco.monitoring.public_page.summary import PublicSummary
@@ -35,11 +35,12 @@ class Chart(NamedTuple):
 def page_files(summary: PublicSummary) -> dict[str, str]:
     """Return the content of each file by its name."""
     script = _source("page.js")
+    commands = join_commands(summary.invite) if summary.invite else {}
     page = _template().render(
         run=summary,
         chart=_chart(summary.curve),
         size=CHART_SIZE,
-        commands=join_commands(summary.invite) if summary.invite else {},
+        commands={label: line.removesuffix(NAME_FLAG) for label, line in commands.items()},
         updated=time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(summary.updated_at)),
         style=_source("page.css"),
         script=script,
@@ -74,4 +75,5 @@ def _template() -> jinja2.Template:
         autoescape=True, undefined=jinja2.StrictUndefined, trim_blocks=True, lstrip_blocks=True
     )
     environment.filters |= {"short": tokens_text, "duration": duration_text, "share": share_text}
+    environment.filters["bytes"] = partial(size_text, digits=2)
     return environment.from_string(_source("page.html"))

@@ -9,6 +9,7 @@ import math
 from dataclasses import dataclass
 from typing import Literal
 
+from geo_diloco.manifest import AboutSpec
 from geo_diloco.monitoring.outlook import share_done, time_left
 from geo_diloco.monitoring.problems import find_problems
 from geo_diloco.protocol.reasons import Why
@@ -29,6 +30,20 @@ class PublicPerson:
     machines: int
     tokens: int = 0
     tokens_per_s: int = 0
+
+
+@dataclass(frozen=True, kw_only=True)
+class VolunteerNeeds:
+    """What a learner needs, in bytes."""
+
+    gpu: int
+    """For the weights, the gradients and the optimizer. The activations come on top."""
+    memory: int
+    disk: int
+    download: int
+    per_sweep: int
+    """Sent and received together."""
+    num_fragments: int
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -60,10 +75,21 @@ class PublicSummary:
     leaders: list[PublicPerson]
     invite: str
     """Empty if strangers can't join."""
+    about: AboutSpec
+    needs: VolunteerNeeds | None
+    bytes_per_hour: int | None
+    """A volunteer's traffic at the run's present pace."""
 
 
 def summarize(
-    status: RunStatus, *, invite: str, parameters: int, now: float, is_stopped: bool = False
+    status: RunStatus,
+    *,
+    invite: str,
+    parameters: int,
+    now: float,
+    is_stopped: bool = False,
+    about: AboutSpec | None = None,
+    needs: VolunteerNeeds | None = None,
 ) -> PublicSummary:
     """`is_stopped` says that the syncer is leaving, and that no other peer takes over."""
     training = [] if status.finished or is_stopped else _training(status)
@@ -93,7 +119,18 @@ def summarize(
         people=status.credit.people,
         leaders=[_leader(each) for each in status.credit.leaders],
         invite="" if status.finished else invite,
+        about=about or AboutSpec(),
+        needs=needs,
+        bytes_per_hour=_bytes_per_hour(status, needs) if needs is not None and state == "training" else None,
     )
+
+
+def _bytes_per_hour(status: RunStatus, needs: VolunteerNeeds) -> int | None:
+    ages = [each.age_s for each in status.timeline if each.age_s is not None]
+    if len(ages) <= needs.num_fragments or max(ages) == min(ages):
+        return None
+    sweeps_per_s = (len(ages) - 1) / needs.num_fragments / (max(ages) - min(ages))
+    return round(3600 * sweeps_per_s * needs.per_sweep)
 
 
 def _state(status: RunStatus, *, has_learners: bool, is_stopped: bool) -> PublicState:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shlex
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import asdict
@@ -43,6 +44,7 @@ from geo_diloco.runtime.wire.status import (
 LATE_FILE = "heldout.json"
 SETBACKS_FILE = "setbacks.json"
 HISTORY_FILE = "history.json"
+OPEN_PAGE_FILE = "page-is-open"
 _MEASURED = ("heldout_sources", "metrics", "prompts", "answers", "training", "sites", "changes", "names", "machines")
 """The status fields that are not in the chain, and so come from the peer's last saved status."""
 
@@ -258,3 +260,18 @@ def save_late_losses(folder: RunDir, late: Sequence[tuple[Seq, float]], log: Eve
 def recorded_run_end(folder: RunDir) -> bool:
     """Whether the run had finished when the folder's peer last left."""
     return last_status(folder).finished
+
+
+def mark_page(folder: RunDir, *, is_open: bool) -> None:
+    """Record whether the last public page that this peer wrote shows a run that goes on."""
+    path = folder.root / OPEN_PAGE_FILE
+    with suppress(OSError):
+        path.touch() if is_open else path.unlink(missing_ok=True)
+
+
+def unfinished_page_advice(folder: RunDir) -> str:
+    """For the founder of a finished run, say how to correct a public page that has missed the end."""
+    if not ((folder.root / OPEN_PAGE_FILE).exists() and folder.key.exists()):
+        return ""
+    command = f"geo-diloco start {shlex.quote(str(folder.root))}"
+    return f"the public page does not say that the run has ended, so volunteers wait; to correct it, run `{command}`"

@@ -11,17 +11,21 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
-from functools import partial
+from functools import cached_property, partial
 from typing import Any
 
 from geo_diloco.common.retry import Backoff, at_most
+from geo_diloco.config import PeerConfig
 from geo_diloco.errors import BackupError, BlobError, RemoteProtocolError, TransferError
 from geo_diloco.monitoring.public_page.render import page_files
-from geo_diloco.monitoring.public_page.summary import summarize
+from geo_diloco.monitoring.public_page.summary import VolunteerNeeds, summarize
 from geo_diloco.node.backup.location import BackupUnavailable, off_loop
 from geo_diloco.node.context import NodeContext
+from geo_diloco.node.folder.finished import mark_page, unfinished_page_advice
 from geo_diloco.node.publishing.blobs import BlobKind, PublishedBlobs
 from geo_diloco.node.publishing.location import PublicLocation, check_settings
+from geo_diloco.node.resources.estimates import disk_bytes, host_bytes, sweep_bytes
+from geo_diloco.node.resources.training_memory import ModelMemory, Workload
 from geo_diloco.protocol.messages import BlobRef
 from geo_diloco.protocol.peer import PeerMachine
 from geo_diloco.runtime.server.responses import Refusal
@@ -218,7 +222,7 @@ class Publisher:
     def _fail(self, failure: BackupError) -> None:
         if self._failure is None:
             text = f"peers download from the servers for now: {failure}"
-            self._ctx.log.note("publish", text, level="warning", cause=failure)
+            self._ctx.log.note("publish", text, level="warning")
         self._failure = failure
 
     def _count_upload(self, size: int) -> None:
@@ -251,13 +255,29 @@ class Publisher:
     async def _write_page(self, *, is_leaving: bool) -> None:
         ctx = self._ctx
         if ctx.access.is_private:
-            return
+            return mark_page(ctx.run_dir, is_open=False)
         has_roles = bool(ctx.policy.current.token_key)  # otherwise a stranger could become the syncer
         invite = public_invite(self.invite).to_string() if self.invite is not None and has_roles else ""
         status = RunStatus.parse(self._status())
         parameters = sum(ctx.layout.num_elements)
-        summary = summarize(status, invite=invite, parameters=parameters, now=time.time(), is_stopped=is_leaving)
+        told: dict[str, Any] = {"about": ctx.manifest.about, "needs": self._needs, "parameters": parameters}
+        summary = summarize(status, invite=invite, now=time.time(), is_stopped=is_leaving, **told)
         await off_loop(lambda: self._location.write_page(page_files(summary)))
+        mark_page(ctx.run_dir, is_open=summary.state != "finished")
+
+    @cached_property
+    def _needs(self) -> VolunteerNeeds:
+        manifest, layout = self._ctx.manifest, self._ctx.layout
+        count = sum(layout.num_elements)
+        on_gpu = Workload(rows=1, micro_batch=1, is_half=True, on_cpu=False)
+        return VolunteerNeeds(
+            gpu=ModelMemory(manifest, layout).state_bytes(on_gpu) + 4 * count,
+            memory=host_bytes(manifest, layout, "learner", PeerConfig()),
+            disk=disk_bytes(manifest, layout, "learner", PeerConfig()),
+            download=4 * count + sum(asset.size for asset in manifest.assets),
+            per_sweep=sweep_bytes(manifest, count),
+            num_fragments=layout.num_fragments,
+        )
 
     async def _check_public_url(self) -> None:
         mark = self._location.mark_of(self._ctx.run)
@@ -283,4 +303,6 @@ class Publisher:
             async with at_most(CLOSE_S):
                 await off_loop(partial(self._location.claim, self._ctx.run))
                 await self._write_page(is_leaving=True)
+        if self._core.ledger.finished is not None and (advice := unfinished_page_advice(self._ctx.run_dir)):
+            self._ctx.log.note("publish", advice, level="warning")
         self.is_closing = False

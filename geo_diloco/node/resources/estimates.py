@@ -206,6 +206,11 @@ def role_needs(
     return mapped_bytes(manifest, layout, threads), disk + _state_bytes(manifest, count) + 8 * count
 
 
+def sweep_bytes(manifest: RunManifest, count: int) -> int:
+    """Return what a learner sends and receives while each fragment is merged once."""
+    return _encoded_bytes(manifest.codec_up, count) + _frame_bytes(manifest, count)
+
+
 def _frame_bytes(manifest: RunManifest, count: int) -> int:
     return _encoded_bytes(manifest.codec_down, count)
 

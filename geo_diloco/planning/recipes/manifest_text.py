@@ -38,6 +38,7 @@ def manifest_text(manifest: RunManifest, heading: str, epoch_tokens: int) -> str
         f"# {heading}",
         "# `geo-diloco init` without options writes a manifest with the other settings.",
         *_name_lines(manifest),
+        *_about_lines(manifest),
         *_model_lines(manifest.model),
         *_data_lines(manifest.data, manifest.model.pretrained),
         "\n[inner]",
@@ -86,6 +87,21 @@ def _name_lines(manifest: RunManifest) -> list[str]:
         "open": "public: anyone who reaches the run can read it and train",
     }
     return [_line("name", manifest.name), _line("admission", manifest.admission, comments[manifest.admission])]
+
+
+def _about_lines(manifest: RunManifest) -> list[str]:
+    if manifest.about is None:
+        return []
+    comments = {
+        "description": "what the model is for",
+        "owner": "who runs this",
+        "link": "the project's own page",
+        "data": "what the corpus is",
+        "license": 'of the model, such as "apache-2.0"',
+        "model_url": "where the finished model will be",
+    }
+    lines = [_line(key, getattr(manifest.about, key), comment) for key, comment in comments.items()]
+    return ["\n[about]  # for the public page and the model's card", *lines]
 
 
 def epochs_text(epochs: float) -> str:

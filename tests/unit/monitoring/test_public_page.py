@@ -4,10 +4,15 @@ import json
 
 import pytest
 
+from geo_diloco.cli.monitor.status_text import status_text
+from geo_diloco.config import manifest_from_toml
+from geo_diloco.errors import ManifestError
 from geo_diloco.monitoring.public_page.render import page_files
 from geo_diloco.monitoring.public_page.summary import CURVE_POINTS_MAX, summarize
+from geo_diloco.node.folder.finished import mark_page
+from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.runtime.wire.published import is_end_of
-from tests.support.public_status import INVITE, MARKUP, SECRETS, public_status
+from tests.support.public_status import ABOUT, INVITE, MARKUP, NEEDS, SECRETS, public_status
 
 
 def summary_of(is_stopped=False, **changes):
@@ -57,3 +62,30 @@ def test_it_says_how_the_run_stands(changes, state, title):
 def test_a_run_that_has_hardly_begun_has_a_page(curve):
     files = page_files(summary_of(curve=curve, tokens_total=0, credit={}, schedule={}))
     assert "No work has been merged yet" in files["index.html"] and "NaN" not in files["run.json"]
+
+
+def test_it_says_what_is_trained_and_what_a_volunteer_needs():
+    timeline = [{"age_s": 15.0 * number} for number in range(9)]  # a sweep of four fragments each minute
+    status = public_status(timeline=timeline, num_waiting=0)
+    page = page_files(summarize(status, invite=INVITE, parameters=10**9, now=0, about=ABOUT, needs=NEEDS))["index.html"]
+    for said in ("The garden club", "about gardening", ABOUT.data, ABOUT.license, ABOUT.link, ABOUT.model_url):
+        assert said in page
+    assert "more than 14 GB" in page and "about 6.0 GB an hour" in page and "none is free" in page
+    assert "<img" not in page and "NAME" not in page
+
+
+@pytest.mark.parametrize("key", ["link", "model_url"])
+def test_a_link_that_is_no_web_address_is_refused(key):
+    assert getattr(manifest_from_toml(f'model.factory = "a:b"\nabout.{key} = "https://example.org/?a=1"').about, key)
+    with pytest.raises(ManifestError, match="begins with https://"):
+        manifest_from_toml(f'model.factory = "a:b"\nabout.{key} = "javascript:alert(1)"')
+
+
+def test_the_owner_learns_of_a_page_that_has_missed_the_end(tmp_path):
+    folder = RunDir(tmp_path)
+    folder.key.touch()
+    status = public_status(finished=True, from_folder=str(tmp_path), term=1, seq=9, progress=1.0, heldout=[]).to_json()
+    mark_page(folder, is_open=True)
+    assert f"run `geo-diloco start {tmp_path}`" in status_text(status)
+    mark_page(folder, is_open=False)
+    assert "public page" not in status_text(status)
