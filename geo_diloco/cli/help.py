@@ -38,7 +38,7 @@ SECTIONS = {
         "Memory and speed": "",
     },
     "init": {
-        "Other beginnings": "--from --factory --own-data",
+        "Other beginnings": "--from --factory --own-data --tokenizer",
         "Your own trainer": "--script --maximize --minimize --labels",
         "Training": "--epochs --tokens --learning-rate --sequence-length --test-data",
         **_DATA_AND_FLEET,
@@ -78,7 +78,7 @@ Machine settings follow under the heading of their group. Everything else is sho
 SHORT = {
     "": "finetune chat evaluate group join relay init start status export runs doctor demo",
     "finetune": "--group --to --gguf --prompt --answer --system --epochs --lora-rank --device",
-    "init": "--model --data --device --lora --from-scratch --public --prompt --answer --epochs --force",
+    "init": "--model --size --data --device --lora --from-scratch --public --prompt --answer --epochs --force",
     "start": "--group --detach --run-dir --relay --host --port --announce --bootstrap --backup --dashboard",
     "join": "--name --device --volunteer --hours --at-login --max-memory --max-disk --max-up --parallel --announce",
     "doctor": "--device --announce --relay --strict --json",

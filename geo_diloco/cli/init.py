@@ -41,7 +41,7 @@ def init(
 ) -> None:
     """Write a run manifest: the model, data and settings of a run.
 
-    With --model, --data, --learners or a link's rate, choose settings to suit them and print what each role needs.
+    With --model, --size, --data or a fleet, choose settings to suit them and print what each role needs.
     Otherwise write a commented template that trains 0.2 million parameters on Python's source code for ten minutes.
     """
     from geo_diloco.planning.plan import check_request
@@ -54,6 +54,7 @@ def init(
 
     def command_of(other: RunRequest) -> str:
         other = replace(other, model=asked.model, from_run=asked.from_run, snapshot=asked.snapshot)
+        other = replace(other, size=asked.size, tokenizer=asked.tokenizer, from_scratch=asked.from_scratch)
         words = flag_words({"force": force or None}) + options.request_words(other)
         return command_line(["geo-diloco", "init", str(path), *words])
 
@@ -65,7 +66,12 @@ def init(
     earlier = None
     if folder is not None:
         request, earlier = _next_stage(request, folder, path)
-    request, plan = advised(request, command_of, earlier, yes=yes)
+    if request.size is not None:
+        from geo_diloco.cli.init_size import plan_with_new_model
+
+        request, plan = plan_with_new_model(request, path, command_of, yes=yes)
+    else:
+        request, plan = advised(request, command_of, earlier, yes=yes)
     _write_manifest(path, plan.text)
     lines = []
     if plan.recipe or plan.parameters:

@@ -183,7 +183,7 @@ class Survey:
 def survey(files: FileList, spec: DataSpec, encoder: Encoder, *, length: int, budget: int = 0) -> Survey:
     """Tokenise about `budget` bytes of the files. Examples are measured up to `length` tokens. Raises DataError."""
     budget = budget or SAMPLE_BYTES
-    records, empty, read_scale = _read_sample(files, spec.seed, budget)
+    records, empty, read_scale = read_sample(files, spec.seed, budget)
     content = sum(len(each.content) for each in records)
     step = max(1, round(content / budget))
     are_rows = all(each.is_table and not each.has_long_rows for each in files.train)
@@ -204,19 +204,19 @@ def survey(files: FileList, spec: DataSpec, encoder: Encoder, *, length: int, bu
         tokens = round(scale * sum(map(len, examples)))
         return Survey(**common, scale=scale, tokens=tokens, examples=examples, skipped=skipped)
     separator = encoder.spelled_separator(each.content for each in records if isinstance(each.content, str))
-    pieces = records if step == 1 else [piece for each in records for piece in _pieces(each)][::step]
+    pieces = records if step == 1 else [piece for each in records for piece in text_pieces(each)][::step]
     scale = read_scale * content / max(1, sum(len(each.content) for each in pieces))
     return Survey(**common, scale=scale, tokens=round(scale * encoder.count(pieces)), separator=separator)
 
 
-def _pieces(record: CorpusRecord) -> Iterator[CorpusRecord]:
+def text_pieces(record: CorpusRecord) -> Iterator[CorpusRecord]:
     content = record.content
     assert not isinstance(content, Conversation)
     for start in range(0, max(1, len(content)), _TEXT_PIECE):
         yield CorpusRecord(content[start : start + _TEXT_PIECE], record.ends and start + _TEXT_PIECE >= len(content))
 
 
-def _read_sample(files: FileList, seed: int, budget: int) -> tuple[list[CorpusRecord], int, float]:
+def read_sample(files: FileList, seed: int, budget: int) -> tuple[list[CorpusRecord], int, float]:
     """Return records from all over the corpus, the empty rows among them, and the corpus's size relative to theirs."""
     remote = is_remote(files.root)
     order = CorpusOrder(files.train, block_bytes=SAMPLE_BYTES, seed=seed)

@@ -21,11 +21,13 @@ from geo_diloco.planning.request import RunRequest, given_with, option_flag
 from geo_diloco.protocol.chain.plausibility import BATCH_FACTOR
 
 if TYPE_CHECKING:
+    from geo_diloco.data.index import FileList
     from geo_diloco.data.sources.advice import DataAdvice
     from geo_diloco.planning.recipes.capacity import ServerPlan
     from geo_diloco.planning.recipes.recipe import Recipe
 
 LEARNERS_MAX = 10_000
+SIZE_RANGE = (10**6, 8 * 10**9)
 _RANGES = {
     "epochs": (1e-6, 10_000),
     "learning_rate": (1e-9, 10),
@@ -69,8 +71,9 @@ class RunPlan:
 
 def check_request(request: RunRequest) -> None:
     """Refuse options that do not go together, before anything slow is loaded. Raises ConfigError."""
-    if sum(map(bool, (request.model, request.from_run, request.factory))) > 1:
-        raise ConfigError("--model, --from and --factory each name the model; give one of them")
+    if sum(map(bool, (request.model, request.size, request.from_run, request.factory))) > 1:
+        raise ConfigError("--model, --size, --from and --factory each name the model; give one of them")
+    _check_size(request)
     if request.model:
         refuse_gguf(request.model)
     given_with("--from", from_run=request.from_run, snapshot=request.snapshot)
@@ -128,6 +131,37 @@ def mbit_of(request: RunRequest, name: str) -> float | None:
     return None if rate is None else 8 * parse_flag(option_flag(name), rate, bytes_per_s) / 1e6
 
 
+def parameters_of(request: RunRequest) -> int:
+    """Return the option `size`. Raises ConfigError."""
+    parameters = parse_flag("--size", request.size or "", num_tokens)
+    if not SIZE_RANGE[0] <= parameters <= SIZE_RANGE[1]:
+        raise ConfigError(f"--size {request.size}: give a number of parameters from 1M to 8B, such as 100M")
+    return parameters
+
+
+def _check_size(request: RunRequest) -> None:
+    given_with("--size", size=request.size, tokenizer=request.tokenizer)
+    if request.size is None:
+        return
+    parameters_of(request)
+    for name in ("lora", "lora_rank", "revision", "script"):
+        if getattr(request, name):
+            raise ConfigError(f"{option_flag(name)} does not apply with --size, which makes a new model; leave it out")
+    if not (request.data or request.tokenizer):
+        raise ConfigError("--size trains a tokenizer on the corpus; add --data, or name one with --tokenizer")
+
+
+def sources_of(request: RunRequest) -> list[FileList]:
+    """List the data of a request that names a model. Raises UserError."""
+    from geo_diloco.data.sources.advice import DataAdvice
+    from geo_diloco.models.pretrained import resolve_manifest
+    from geo_diloco.planning.recipes.recipe import list_sources
+
+    changes = {"model": _model_keys(request), "data": data_keys(request) | {"tokenizer": request.model}}
+    manifest = resolve_manifest(config.changed_manifest(RunManifest(), changes, source="init"))
+    return list_sources(manifest, lambda text: None, DataAdvice())[1]
+
+
 def _tokens_of(request: RunRequest) -> int | None:
     if request.tokens is None:
         return None
@@ -170,9 +204,11 @@ def _check_fleet(request: RunRequest) -> None:
 
 
 def _model_keys(request: RunRequest) -> dict[str, object]:
+    if request.from_scratch and not (request.model or request.from_run or request.size):
+        raise ConfigError("--from-scratch needs an architecture; add --model, or --size for a new one")
     return given_with(
         "--model",
-        pretrained=request.from_run or request.model,
+        pretrained=request.from_run or request.model or request.size,
         from_scratch=request.from_scratch or None,
         revision=request.revision,
         lora=_lora_keys(request),

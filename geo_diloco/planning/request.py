@@ -29,6 +29,12 @@ class RunRequest:
         default=None,
         metadata=_help("File, folder, glob or URL of chats or text, or `example`. Repeat it to mix sources."),
     )
+    size: str | None = field(
+        default=None, metadata=_help("Pretrain a new model of 1M to 8B parameters, with its own tokenizer.", "COUNT")
+    )
+    tokenizer: str | None = field(
+        default=None, metadata=_help("Hub name or folder of a tokenizer for --size. [default: train one]", "NAME")
+    )
     from_scratch: bool = field(default=False, metadata=_help("Start the model from random weights."))
     revision: str | None = field(default=None, metadata=_help("Branch, tag or commit of a hub model. [default: main]"))
     device: Literal["cpu", "cuda"] | None = field(
@@ -148,7 +154,7 @@ class RunRequest:
         """Whether there is a model, a corpus or a wish that the settings must suit."""
         if self.script or self.factory:
             return False
-        has_inputs = self.model or self.from_run or self.data or self.own_data
+        has_inputs = self.model or self.size or self.from_run or self.data or self.own_data
         has_wishes = self.epochs or self.tokens or self.learning_rate or self.sequence_length or self.device
         return bool(has_inputs or has_wishes or self.schedule or self.describes_fleet)
 

@@ -81,8 +81,12 @@ def _template_text(name: str, tokenizer: Any) -> str:
     if name == "plain" and tokenizer.eos_token is None:
         raise DataError('the template "plain" needs an end-of-text token; set data.chat.template to a Jinja file')
     if name in BUILT_IN:
-        return resources.files(__package__).joinpath(f"templates/{name}.jinja").read_text("utf-8")
+        return built_in_template(name)
     return _read(Path(os.path.expanduser(name)), f"set data.chat.template to {_CHOICES}")
+
+
+def built_in_template(name: str) -> str:
+    return resources.files(__package__).joinpath(f"templates/{name}.jinja").read_text("utf-8")
 
 
 def read_templates(folder: Path) -> dict[str, str]:

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import json
 import os
 import runpy
 import sys
 import traceback
+from importlib import import_module
 from typing import Any
 
 UNKNOWN_ARCHITECTURE = 3
@@ -19,6 +21,7 @@ def main() -> int:
     del sys.argv[0]
     sys.path.insert(0, os.path.dirname(sys.argv[0]))
     try:
+        _recognise_own_tokenizers()
         runpy.run_path(sys.argv[0], run_name="__main__")
     except SystemExit as error:
         if isinstance(error.__context__, NotImplementedError):
@@ -30,6 +33,27 @@ def main() -> int:
         print(f"\n{type(error).__name__}: {reason}", file=sys.stderr)
         return UNKNOWN_TOKENIZER if any(each.name == "set_vocab" for each in frames) else 1
     return 0
+
+
+def _recognise_own_tokenizers() -> None:
+    """The converter knows only published tokenizers, by a digest. One from `init --size` splits text as Qwen's does."""
+    from transformers import Qwen2Tokenizer
+
+    model = import_module("conversion.base").TextModel
+    by_digest = model.get_vocab_base_pre
+
+    def splitter_of(tokenizer: Any) -> Any:
+        return json.loads(tokenizer.backend_tokenizer.to_str())["pre_tokenizer"]
+
+    def by_splitter(self: Any, tokenizer: Any) -> Any:
+        try:
+            return by_digest(self, tokenizer)
+        except NotImplementedError:
+            if splitter_of(tokenizer) != splitter_of(Qwen2Tokenizer()):
+                raise
+            return "qwen2"
+
+    model.get_vocab_base_pre = by_splitter
 
 
 def _forbid_remote_code() -> None:

@@ -325,7 +325,7 @@ def _corpus_recipe(
         return Recipe(
             manifest=manifest, parameters=parameters, corpus_bytes=STDLIB_BYTES, corpus_tokens=tokens, on_gpu=on_gpu
         )
-    manifest, files = _list_sources(manifest, note, advice)
+    manifest, files = list_sources(manifest, note, advice)
     for each in files:
         if not (wishes.own_data or is_remote(each.root)):
             each.check_indexable()
@@ -346,8 +346,8 @@ def _corpus_recipe(
     if is_scored:
         manifest = with_more_measured(manifest, found, total, on_gpu=on_gpu)
     length = manifest.data.sequence_length
-    for each in found.sources:
-        advice.doubts += each.survey.doubts(each.name, length, context_length(manifest.model))
+    for sampled in found.sources:
+        advice.doubts += sampled.survey.doubts(sampled.name, length, context_length(manifest.model))
     advice.doubts += [_spelled_separator(each) for each in found.sources if each.survey.separator]
     if may_shorten and length < USEFUL_LENGTH_MIN:
         problem = f"{shown.name}: {tokens:,} tokens allow only sequences of {length}, which teach little; add text"
@@ -460,7 +460,7 @@ def _with_absolute_paths(data: DataSpec) -> DataSpec:
     return replace(data, mix=tuple(mix))
 
 
-def _list_sources(
+def list_sources(
     manifest: RunManifest, note: Callable[[str], None], advice: DataAdvice
 ) -> tuple[RunManifest, list[FileList]]:
     """List the files of each source. In a mixture, column names apply to the sources that have those columns.
