@@ -172,6 +172,8 @@ class ChatSpec:
     """
     revision: int = field(default=0, metadata=OPTIONAL)
     """The version of the rules that turn rows into examples, written by `start`. A run keeps its own."""
+    skips_empty_reasoning: bool = field(default=False, metadata=OPTIONAL, repr=False)
+    """An answer's empty block of reasoning is not trained. `start` sets it if the template can turn thinking off."""
 
 
 MessagesForm = Literal[

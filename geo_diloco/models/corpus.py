@@ -16,7 +16,7 @@ from torch import nn
 from geo_diloco.common.confinement import LentFolder
 from geo_diloco.common.observability import printable
 from geo_diloco.data.chat.encoder import ChatEncoder
-from geo_diloco.data.chat.template import install_template, read_templates
+from geo_diloco.data.chat.template import can_switch_thinking, install_template, read_templates
 from geo_diloco.data.index import FileList
 from geo_diloco.data.recorded_tokenizers import check_recorded_tokenizers
 from geo_diloco.data.sources import Corpus, DataFile, Location, discover, is_remote
@@ -162,7 +162,9 @@ def prepare_chat(manifest: RunManifest, assets: Path, note: Note, model: nn.Modu
     if manifest.sync.lockstep:
         raise DataError("instruction data can't be trained on in lockstep; remove sync.lockstep")
     folder = assets / "tokenizer"
-    template = install_template(chat.template, folder, load_tokenizer(folder), note)
+    tokenizer = load_tokenizer(folder)
+    template = install_template(chat.template, folder, tokenizer, note)
+    skips = can_switch_thinking(read_templates(folder)["default"], tokenizer, to=False)
     packing = chat.packing
     if packing is not False and model is not None:
         packing = isolates(model)
@@ -174,7 +176,7 @@ def prepare_chat(manifest: RunManifest, assets: Path, note: Note, model: nn.Modu
         raise ModelError("this model lets packed examples attend to each other; set data.chat.packing = false")
     if chat.packing is None and not packing:
         note("this model can't keep packed examples apart, so each is padded to a sequence of its own")
-    chat = replace(chat, template=template, packing=packing, revision=CHAT_REVISION)
+    chat = replace(chat, template=template, packing=packing, revision=CHAT_REVISION, skips_empty_reasoning=skips)
     manifest = replace(manifest, data=replace(data, chat=chat))
     with closing(ChatEncoder(load_tokenizer(folder), read_templates(folder), manifest.data)) as encoder:
         _stop_generation_at(encoder.end_of_turn, assets / GENERATION_CONFIG)

@@ -83,7 +83,7 @@ class ChatEncoder(Encoder):
         if not tokenizer.is_fast:
             raise DataError("chat data needs a tokenizer with a tokenizer.json; set data.tokenizer to one that has it")
         self._chat, self._length = spec.chat, spec.sequence_length
-        self._renderer = Renderer(templates, tokenizer.special_tokens_map, spec.chat.revision)
+        self._renderer = Renderer(templates, tokenizer.special_tokens_map, spec.chat)
 
     def close(self) -> None:
         super().close()

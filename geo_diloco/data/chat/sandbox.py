@@ -15,6 +15,8 @@ from typing import Any
 from geo_diloco.common.observability import printable
 from geo_diloco.data.chat import worker
 from geo_diloco.errors import DataError
+from geo_diloco.manifest import ChatSpec
+from geo_diloco.migrations.chat_templates import split_setting
 from geo_diloco.system.limited import LimitedProcess, WorkerEnded
 
 SECONDS = 5.0
@@ -26,7 +28,9 @@ _REMEDY = "the run's owner can choose another with data.chat.template"
 class Renderer:
     """A rendering process, which ends with this object. Threads take turns. Methods raise DataError."""
 
-    def __init__(self, templates: Mapping[str, str], variables: Mapping[str, str], revision: int = 0) -> None:
+    def __init__(
+        self, templates: Mapping[str, str], variables: Mapping[str, str], chat: ChatSpec | None = None
+    ) -> None:
         """`templates` has the key "default", and may have "tool_use". `variables` are the special tokens."""
         try:
             self._process = LimitedProcess(worker.__file__, memory_bytes=MEMORY_BYTES, task_s=SECONDS)
@@ -34,7 +38,7 @@ class Renderer:
             raise _failure(ended) from None
         self._lock = threading.Lock()
         self.close = weakref.finalize(self, self._process.close)
-        reply = self._ask({"templates": templates, "variables": variables, "revision": revision})
+        reply = self._ask(_settings(templates, variables, chat or ChatSpec()))
         if "error" in reply:
             self.close()
             raise DataError(printable(f"the chat template can't be used ({reply['error']}); {_REMEDY}"))
@@ -53,6 +57,20 @@ class Renderer:
         except WorkerEnded as ended:
             self.close()
             raise _failure(ended) from None
+
+
+def _settings(templates: Mapping[str, str], variables: Mapping[str, str], chat: ChatSpec) -> dict[str, Any]:
+    """Return the arguments of each `worker.ChatTemplate`."""
+    settings = {}
+    for name, template in templates.items():
+        source, has_setting = split_setting(template)
+        settings[name] = {
+            "source": source,
+            "variables": variables,
+            "revision": chat.revision,
+            "skips_empty_reasoning": has_setting or (chat.skips_empty_reasoning and name == "default"),
+        }
+    return settings
 
 
 def _failure(ended: WorkerEnded) -> DataError:

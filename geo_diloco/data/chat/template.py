@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import Any
 
 from geo_diloco.data.chat.sandbox import Renderer
-from geo_diloco.data.chat.worker import EMPTY_BLOCK_IN_PROMPT
 from geo_diloco.errors import DataError
+from geo_diloco.migrations.chat_templates import split_setting
 
 BUILT_IN = ("plain", "chatml")
 CHATML_TOKENS = ("<|im_start|>", "<|im_end|>")
@@ -35,9 +35,10 @@ def install_template(name: str | None, folder: Path, tokenizer: Any, note: Calla
     if name is not None:
         path.write_bytes(_template_text(name, tokenizer).encode())
         shutil.rmtree((folder / _FILES["tool_use"]).parent, ignore_errors=True)
-    template = _as_published(read_templates(folder)["default"])
-    if can_switch_thinking(template, tokenizer, to=False):
-        path.write_bytes((EMPTY_BLOCK_IN_PROMPT + template).encode())
+    template = read_templates(folder)["default"]
+    published = _as_published(template)
+    if published != template and can_switch_thinking(published, tokenizer, to=False):
+        path.write_bytes(published.encode())
     return name
 
 
@@ -60,7 +61,7 @@ def exported_template(template: str, *, enable_thinking: bool) -> str:
 
 def _as_published(template: str) -> str:
     """Remove the line that a run or an export has added."""
-    return template.removeprefix(EMPTY_BLOCK_IN_PROMPT).removeprefix(NO_THINKING)
+    return split_setting(template)[0].removeprefix(NO_THINKING)
 
 
 def chosen_templates(name: str | None, folder: Path, tokenizer: Any) -> dict[str, str]:

@@ -29,13 +29,6 @@ TODAY = datetime.datetime(2024, 7, 26)
 OUTPUT_CHARACTERS = 1 << 20
 OUTPUT_FACTOR = 16
 """Limits a rendered conversation to this many times its input's length, plus `OUTPUT_CHARACTERS`."""
-EMPTY_BLOCK_IN_PROMPT = (
-    "{%- if add_generation_prompt %}{%- set enable_thinking = enable_thinking | default(false) %}{%- endif %}\n"
-)
-"""The first line of a run's template, if an empty block of reasoning is not trained.
-
-Stored runs have this setting only in their template, which their manifest pins.
-"""
 
 Message = dict[str, Any]
 Span = tuple[int, int]
@@ -150,8 +143,10 @@ def _shows(text: str, part: str) -> bool:
 class ChatTemplate:
     """A compiled template, with the options and helpers that transformers gives it."""
 
-    def __init__(self, source: str, variables: dict[str, str], revision: int) -> None:
-        """`revision` is that of the run's `ChatSpec`."""
+    def __init__(
+        self, source: str, variables: dict[str, str], revision: int, *, skips_empty_reasoning: bool = False
+    ) -> None:
+        """`revision` and `skips_empty_reasoning` are those of the run's `ChatSpec`."""
         self._revision = revision
         environment = ImmutableSandboxedEnvironment(
             trim_blocks=True, lstrip_blocks=True, extensions=[_GenerationTag, loopcontrols]
@@ -159,13 +154,13 @@ class ChatTemplate:
         environment.filters["tojson"] = _to_json
         environment.globals.update(raise_exception=_raise_exception, strftime_now=_strftime_now)
         del environment.filters["random"], environment.globals["lipsum"]
-        tree = environment.parse(source.removeprefix(EMPTY_BLOCK_IN_PROMPT))
+        tree = environment.parse(source)
         _instrument(tree)
         tree.set_environment(environment)
         self._template, self._variables = environment.from_string(tree), variables
         self._limit = OUTPUT_CHARACTERS
         self._learn_format()
-        self._empty_block = self._last_header(enable_thinking=False) if source.startswith(EMPTY_BLOCK_IN_PROMPT) else ""
+        self._empty_block = self._last_header(enable_thinking=False) if skips_empty_reasoning else ""
         """With the header before it."""
 
     def _learn_format(self) -> None:
@@ -342,10 +337,7 @@ def main(begin_task: Callable[[], None]) -> None:
     settings = json.loads(sys.stdin.readline())
     begin_task()
     try:
-        templates = {
-            name: ChatTemplate(text, settings["variables"], settings["revision"])
-            for name, text in settings["templates"].items()
-        }
+        templates = {name: ChatTemplate(**arguments) for name, arguments in settings.items()}
     except MemoryError:
         raise
     except Exception as error:

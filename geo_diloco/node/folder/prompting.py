@@ -25,6 +25,11 @@ def read_prompting(manifest: RunManifest, assets: Path) -> Prompting:
         return Prompting()
     with suppress(OSError, ValueError):
         return Prompting.model_validate_json((assets / PROMPTING_ASSET).read_bytes())
+    enable_thinking = False if manifest.data.chat.skips_empty_reasoning else None
+    return _described_prompting(manifest, assets).model_copy(update={"enable_thinking": enable_thinking})
+
+
+def _described_prompting(manifest: RunManifest, assets: Path) -> Prompting:
     sources = manifest.data.parts()
     with suppress(DataError, ValueError):
         return stated_prompting([described_source(manifest, assets, part) for part in range(len(sources))])

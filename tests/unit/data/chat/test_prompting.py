@@ -9,17 +9,19 @@ from geo_diloco.common.scoring import tool_calls, without_reasoning
 from geo_diloco.data.chat.prompting import SAMPLED_CHUNKS, ChatHabits, Prompting, stated_prompting
 from geo_diloco.data.chat.sandbox import Renderer
 from geo_diloco.data.chat.template import exported_template, install_template, read_templates
-from geo_diloco.data.chat.worker import ChatTemplate
 from geo_diloco.data.chunks import encode_chunk
 from geo_diloco.data.sources import Conversation, CorpusRecord
 from geo_diloco.errors import DataError, ModelError
-from geo_diloco.manifest import DataSpec, RowSpec
+from geo_diloco.manifest import ChatSpec, DataSpec, RowSpec
 from geo_diloco.models.conversation import ChatModel
 from geo_diloco.models.modelfile import modelfile_text, why_no_tools
 from tests.support.chats import chat_tokenizer, published_template, turns
 from tests.support.model_folders import tiny_model
 
 SHARED = [turns(f"rope {number}", "gear", system="Sort.") for number in range(SAMPLED_CHUNKS + 1)]
+STORED_LINE = (
+    "{%- if add_generation_prompt %}{%- set enable_thinking = enable_thinking | default(false) %}{%- endif %}\n"
+)
 
 
 def conversation(messages):
@@ -62,9 +64,10 @@ def test_the_prompt_is_the_trained_text_before_the_answer(tmp_path, name):
     assert tokenizer.decode(chat.prompt(turns("rope 0"))) == trained.partition("gear")[0]
 
 
-def trained_text(template, messages):
-    text, spans = ChatTemplate(template, {}, 1).example(messages, None, 0)
-    return [text[start:stop] for start, stop in spans]
+def trained_text(template, chats, **settings):
+    with closing(Renderer({"default": template}, {}, ChatSpec(revision=1, **settings))) as renderer:
+        rendered = renderer.render(list(map(conversation, chats)))
+    return [[each["text"][start:stop] for start, stop in each["spans"]] for each in rendered]
 
 
 @pytest.mark.parametrize("name", ["qwen3", "qwen3_training", "qwen3_5_think", "nemotron_3_nano", "glm4_7"])
@@ -72,12 +75,20 @@ def test_a_new_run_trains_reasoning_and_no_empty_block(tmp_path, name):
     published = published_template(name)
     (tmp_path / "chat_template.jinja").write_text(exported_template(published, enable_thinking=False))
     install_template(None, tmp_path, chat_tokenizer(), print)
-    installed = read_templates(tmp_path)["default"]
-    plain = turns("a", "gear", "b", "gear")
-    assert all(each.startswith("gear") for each in trained_text(installed, plain))
+    assert read_templates(tmp_path)["default"] == published
     reasoned = [*turns("a"), {"role": "assistant", "content": "gear", "reasoning_content": "hm"}]
-    assert trained_text(installed, reasoned) == trained_text(published, reasoned)
-    assert exported_template(installed, enable_thinking=True) == published
+    chats = [turns("a", "gear", "b", "gear"), reasoned]
+    trained = trained_text(published, chats, skips_empty_reasoning=True)
+    assert all(each.startswith("gear") for each in trained[0])
+    assert trained[1] == trained_text(published, chats)[1]
+
+
+def test_a_stored_template_keeps_the_setting_in_its_first_line():
+    published = published_template("qwen3")
+    chats = [turns("a", "gear")]
+    assert trained_text(STORED_LINE + published, chats) == [["gear<|im_end|>\n"]]
+    assert trained_text(published, chats)[0][0].startswith("<think>")
+    assert exported_template(STORED_LINE + published, enable_thinking=True) == published
 
 
 def test_a_model_that_learned_to_reason_is_left_to_do_so(tmp_path):

@@ -22,11 +22,12 @@ from geo_diloco.learner.evaluation.heldout import Evaluator, heldout_loss
 from geo_diloco.manifest import ChatSpec, DataSpec, ModelSpec, RowSpec, RunManifest, SourceSpec
 from geo_diloco.models.pretrained import prepare_model
 from geo_diloco.node.folder.corpus_summary import read_summary
+from geo_diloco.node.folder.prompting import read_prompting
 from geo_diloco.node.folder.rundir import RunDir
 from geo_diloco.node.loader.data import PeerData
 from geo_diloco.node.startup.corpus import check_served_corpus, prepare_corpus, served_blobs
 from geo_diloco.runtime.storage.assets import AssetStore
-from tests.support.chats import WORDS, chat_tokenizer, numbered_chats, save_chat_model, write_chats
+from tests.support.chats import WORDS, chat_tokenizer, numbered_chats, published_template, save_chat_model, write_chats
 from tests.support.model_folders import tiny_model
 from tests.support.stored_runs import FIXTURES
 
@@ -130,6 +131,14 @@ def test_a_site_of_a_released_run_keeps_its_tokens(tmp_path):
     assets = tuple(each for each in run.manifest.assets if each.name != "data/rows.json")
     run.manifest = replace(run.manifest, assets=assets)
     assert len(set(numbers(run.epochs(data_dir=own)))) == 38
+
+
+def test_a_run_without_a_corpus_is_asked_without_thinking(tmp_path):
+    template = tmp_path / "qwen3.jinja"
+    template.write_text(published_template("qwen3"), "utf-8")
+    run = Run(tmp_path, own="files", chat=ChatSpec(template=str(template)))
+    assert run.manifest.data.chat.skips_empty_reasoning
+    assert read_prompting(run.manifest, run.folder.assets).enable_thinking is False
 
 
 def test_a_text_run_refuses_a_learners_chats(tmp_path):
