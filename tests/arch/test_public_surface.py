@@ -110,6 +110,7 @@ COMMANDS: dict[str, list[str]] = {
         "--schedule",
         "--script",
         "--sequence-length",
+        "--size",
         "--snapshot",
         "--special-tokens",
         "--step-seconds",
@@ -119,6 +120,7 @@ COMMANDS: dict[str, list[str]] = {
         "--text",
         "--text-field",
         "--token-dtype",
+        "--tokenizer",
         "--tokens",
         "--train-on",
         "--uplink",
@@ -210,7 +212,7 @@ COMMANDS["finetune"] = sorted(
     }.union(["--max-memory", "--dtype", "--micro-batch", "--resource-check"])
     .union(["--activation-checkpointing", "--quantize-base", "--compile"])
     .difference(["--model", "--data", "--force", "--from", "--factory", "--own-data", "--gpus", "--tokens"])
-    .difference(["--schedule", "--snapshot", "--public"])
+    .difference(["--schedule", "--snapshot", "--public", "--size", "--tokenizer"])
     .difference(["--script", "--labels", "--maximize", "--minimize"])
 )
 GROUP = {
