@@ -31,7 +31,7 @@ from benchmarks.parts import crowd_learners
 from benchmarks.support.replaying import Frames, ReplayingLearner, encode_frames, use_checkout
 from geo_diloco.bench.harness.folder import kept_folder
 from geo_diloco.bench.harness.runs import long_demo
-from geo_diloco.demo.files import toml_from_manifest
+from geo_diloco.config.manifest_toml import toml_from_manifest
 from geo_diloco.demo.processes import Children
 from geo_diloco.learner.lifecycle.divergence import is_finite
 from geo_diloco.learner.replica import Replica

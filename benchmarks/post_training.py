@@ -40,7 +40,7 @@ from transformers import (
 
 import geo_diloco
 from benchmarks.fleet.jobs import write_small_model
-from geo_diloco.demo.files import toml_from_manifest
+from geo_diloco.config.manifest_toml import toml_from_manifest
 from geo_diloco.demo.processes import Child, Children
 from geo_diloco.monitoring.health import assess
 from geo_diloco.protocol.messages import Commit

@@ -13,7 +13,7 @@ from typing import Any
 from benchmarks.parts.launch import PYTHON_MODULE
 from geo_diloco.bench.harness.folder import kept_folder
 from geo_diloco.bench.harness.sizes import llama_config
-from geo_diloco.demo.files import toml_from_manifest
+from geo_diloco.config.manifest_toml import toml_from_manifest
 from geo_diloco.demo.processes import Child, Children, LoggedFailure
 from geo_diloco.errors import ResourceError
 from geo_diloco.manifest import DataSpec, ElectionSpec, EvalSpec, InnerSpec, ModelSpec, RunManifest, StopSpec, SyncSpec

@@ -67,7 +67,7 @@ _SHARE = {"ge": 0.0, "le": 1.0}
 _NOT_EMPTY = {"min_length": 1, "max_length": 4096}
 _ASSET_NAME = r"^[a-z]{1,20}(/[A-Za-z0-9_][A-Za-z0-9_.-]{0,99}){1,2}$"
 _STORES_ANY_NAME = sys.platform not in ("win32", "darwin")
-_SET_BY_START = ("founder", "nonce", "wire_version", "assets", "tls", "token_key", "plans_for_usual_fleet")
+SET_BY_START = ("founder", "nonce", "wire_version", "assets", "tls", "token_key", "plans_for_usual_fleet")
 LABELS_MAX = 4096
 DESCRIPTIONS_MAX = 1024
 _TEMPLATES = ("system", "prompt", "answer", "text")
@@ -381,7 +381,7 @@ def changed_manifest(base: RunManifest, changes: Mapping[str, Any], *, source: s
         if section in ("codec_up", "codec_down") and given.get("name", "sparse") != "sparse":
             values[section].pop("density", None)
         values[section] = values.get(section, {}) | given if isinstance(given, Mapping) else given
-    for key in _SET_BY_START:
+    for key in SET_BY_START:
         values.pop(key, None)
     legs = {leg: values.pop(f"codec_{leg}") for leg in _LEGS}
     changed = _from_values(values | {"codec": legs}, source=source, founded=bool(base.founder))
@@ -400,7 +400,7 @@ def template_text(manifest: RunManifest) -> str:
 
 
 def _from_values(values: Mapping[str, Any], *, source: str, founded: bool) -> RunManifest:
-    for key in _SET_BY_START:
+    for key in SET_BY_START:
         if key in values:
             raise ManifestError(f"{source}: {key} = {shown(values[key])}; remove this key, because `start` sets it")
     try:

@@ -4,17 +4,12 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
-
-import tomli_w
 
 from geo_diloco.errors import ConfigError
-from geo_diloco.manifest import RunManifest, StopSpec, stored_form
+from geo_diloco.manifest import RunManifest, StopSpec
 
-_SET_BY_FOUNDER = ("founder", "nonce", "wire_version")
 """Manifest fields that `start` fills in."""
 
 
@@ -85,20 +80,3 @@ def demo_run(preset: RunManifest, *, minutes: float, num_learners: int) -> RunMa
         data=replace(preset.data, num_shares=max(preset.data.num_shares, num_learners)),
         evaluation=replace(preset.evaluation, every_seconds=min(preset.evaluation.every_seconds, minutes * 60 / 8)),
     )
-
-
-def toml_from_manifest(manifest: RunManifest) -> str:
-    """Serialise a manifest as input for `start`, without unset values and the fields that the founder fills in."""
-    values = {key: value for key, value in stored_form(manifest).items() if key not in _SET_BY_FOUNDER}
-    values["codec"] = {key: values.pop(f"codec_{key}") for key in ("up", "up_choices", "down")}
-    for leg, codec in (("up", manifest.codec_up), ("down", manifest.codec_down)):
-        if codec.name == "sparse":  # the stored form omits a density that need not be the file's default
-            values["codec"][leg]["density"] = codec.density
-    return tomli_w.dumps(_without_none(values))
-
-
-def _without_none(value: Any) -> Any:
-    """Drop None values recursively, because TOML has no null."""
-    if isinstance(value, Mapping):
-        return {str(key): _without_none(item) for key, item in value.items() if item is not None}
-    return [_without_none(item) for item in value] if isinstance(value, list | tuple) else value

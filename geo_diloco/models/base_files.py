@@ -74,7 +74,7 @@ def copy_tokenizer_files(asset_names: Iterable[str], assets: Path, folder: Path)
             (folder / name).parent.mkdir(exist_ok=True)
             shutil.copyfile(assets / asset, folder / name)
     if TOKENIZER_CONFIG not in originals and (folder / TOKENIZER_CONFIG).exists():
-        _write(folder / TOKENIZER_CONFIG, _tokenizer_config_for_version_4(_read(folder / TOKENIZER_CONFIG)))
+        adapt_tokenizer_to_version_4(folder)
 
 
 def write_tokenizer_files(manifest: RunManifest, assets: Path, folder: Path) -> None:
@@ -110,13 +110,13 @@ def replace_template(template: str, folder: Path) -> None:
     _write(folder / TOKENIZER_CONFIG, _read(folder / TOKENIZER_CONFIG) | {"chat_template": template})
 
 
-def _tokenizer_config_for_version_4(saved: Mapping[str, Any]) -> dict[str, Any]:
-    config = dict(saved)
+def adapt_tokenizer_to_version_4(folder: Path) -> None:
+    config = _read(folder / TOKENIZER_CONFIG)
     if config.get("tokenizer_class") == "TokenizersBackend":
         config["tokenizer_class"] = "PreTrainedTokenizerFast"
     if isinstance(config.get("extra_special_tokens"), list):
         config["additional_special_tokens"] = config.pop("extra_special_tokens")
-    return config
+    _write(folder / TOKENIZER_CONFIG, config)
 
 
 def write_config(spec: ModelSpec, assets: Path | None, folder: Path, *, dtype: str, is_whole: bool) -> bool:

@@ -8,9 +8,11 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from geo_diloco.common.observability import duration_text
 from geo_diloco.data.chat.prompting import Prompting
-from geo_diloco.manifest import RunManifest
+from geo_diloco.manifest import AboutSpec, RunManifest
 from geo_diloco.models.families import auto_class
+from geo_diloco.models.stages import Stage
 
 BUFFERS_FILE = "buffers.safetensors"
 GENERATION_FILE = "generation_config.json"
@@ -25,7 +27,9 @@ def model_card(manifest: RunManifest, folder: Path, model: Any, facts: Mapping[s
     spec, is_adapter = manifest.model, (folder / "adapter_config.json").exists()
     has_config = is_adapter or (folder / "config.json").exists()
     base = spec.pretrained if spec.revision is not None and not spec.from_scratch else None  # never a local path
+    about = manifest.about or AboutSpec()
     header = ModelCardData(
+        license=about.license or None,
         base_model=base,
         library_name="peft" if is_adapter else "transformers" if has_config else None,
         pipeline_tag="text-generation" if _is_built_causal(manifest, model) else None,
@@ -36,13 +40,22 @@ def model_card(manifest: RunManifest, folder: Path, model: Any, facts: Mapping[s
     summary = "This model was trained with geo_diloco."
     if not is_trained:
         summary = "These are the initial weights of a geo_diloco run. They hold none of its training."
+    if about.description:
+        summary = f"{_text(about.description)}\n\n{summary}"
     reported = facts.get("reported_metrics", {})
     origin = "as learners reported it" if facts.get("final", True) else "estimated from learners' reports"
     prompting = Prompting.of_facts(facts)
     rows = {
         "Base model": base and f"{_text(base)}, revision {_text(spec.revision)}",
-        "Method": f"LoRA of rank {spec.lora.rank}" if spec.lora else "All weights",
+        "Made by": ", ".join(map(_text, filter(None, (about.owner, about.link)))),
+        "Licence": _text(about.license),
+        "Size": f"{facts['parameters']:,} parameters" if "parameters" in facts else None,
+        "Architecture": _architecture_text(manifest),
+        "Method": method_text(manifest),
+        "Optimizer": _optimizer_text(manifest),
+        "Data": _text(data_text(manifest)),
         "Trained on": _amount_text(facts, unit) if is_trained else None,
+        "Duration": duration_text(facts["training_seconds"]) if "training_seconds" in facts else None,
         "Context": _context_text(facts),
         "System turn": prompting.system and _cell(prompting.system),
         "Form of the prompts": prompting.form and _cell(prompting.form.replace("\n", r"\n")),
@@ -65,6 +78,46 @@ def model_card(manifest: RunManifest, folder: Path, model: Any, facts: Mapping[s
     )
 
 
+def method_text(manifest: RunManifest) -> str:
+    spec = manifest.model
+    if spec.lora:
+        return f"LoRA of rank {spec.lora.rank}"
+    return "All weights, from scratch" if spec.is_pretraining and not spec.continues_pretraining else "All weights"
+
+
+def data_text(manifest: RunManifest) -> str:
+    """Say only what the owner has written, or else the kind of data. A file's name may be private."""
+    if manifest.about is not None and manifest.about.data:
+        return manifest.about.data
+    if manifest.data.own:
+        return "Each learner's own"
+    return "Text" if manifest.data.chat is None else "Conversations"
+
+
+def _architecture_text(manifest: RunManifest) -> str:
+    config = manifest.model.config or {}
+    sizes = {"num_hidden_layers": "{:,} layers", "hidden_size": "width {:,}", "vocab_size": "{:,} tokens"}
+    known = config.get("text_config") or config
+    parts = [form.format(known[key]) for key, form in sizes.items() if isinstance(known.get(key), int)]
+    return ", ".join([_text(config["model_type"]), *parts]) if config else ""
+
+
+def _optimizer_text(manifest: RunManifest) -> str:
+    if manifest.data.own == "script":
+        return "That of the script, with Decoupled DiLoCo"
+    return f"{'Muon' if manifest.inner.optimizer == 'muon' else 'AdamW'}, with Decoupled DiLoCo"
+
+
+def add_stages(folder: Path, stages: Sequence[Stage]) -> None:
+    """Append the runs that made this model to the card, the first one first."""
+    lines = ["", "## Stages", "", "| Run | Method | Data | Trained on | People |", "|---|---|---|--:|--:|"]
+    for each in stages:
+        cells = map(_cell, (f"{each.name} ({each.run[:12]})", each.method, each.data, each.amount))
+        lines.append(f"| {' | '.join(cells)} | {len(each.people) or 'unknown'} |")
+    with (folder / "README.md").open("a", encoding="utf-8") as card:
+        card.write("\n".join(lines) + "\n")
+
+
 def add_report(
     folder: Path, verdict: str, facts: Sequence[str], examples: Sequence[Sequence[str]], measured_by: str = ""
 ) -> None:
@@ -73,6 +126,7 @@ def add_report(
     An example is a prompt with its right, first and last answer.
     """
     lines = ["", "## Result", "", verdict, "", *(f"- {fact}" for fact in facts)]
+    lines = [re.sub(r"\byour (data|rows)\b", r"the run's \1", each) for each in lines]  # the card is for the public
     if measured_by:
         lines.append(f"- {_cell(measured_by)}")
     if examples:
@@ -87,7 +141,7 @@ def add_contributors(folder: Path, people: Sequence[tuple[str, str, int, int]], 
     count = "1 person" if len(people) == 1 else f"{len(people):,} people"
     total = sum(tokens for _, _, tokens, _ in people)
     leaders = people[:CONTRIBUTORS_LISTED]
-    lines = ["", "## Contributors", "", f"The run merged {total:,} {unit} from {count}."]
+    lines = ["", "## Contributors", "", f"Its training merged {total:,} {unit} from {count}."]
     lines[-1] += f" [{CONTRIBUTORS_FILE}]({CONTRIBUTORS_FILE}) lists everybody."
     lines += ["", f"| Name | Id | {unit.capitalize()} |", "|---|---|--:|"]
     lines += [f"| {_cell(name) or '*Anonymous*'} | `{person}` | {tokens:,} |" for person, name, tokens, _ in leaders]
@@ -118,7 +172,7 @@ def _is_built_causal(manifest: RunManifest, model: Any) -> bool:
 
 def _text(value: object) -> str:
     """Escape what Markdown or HTML would interpret. The run's owner chose these strings."""
-    return re.sub(r"[^\w .,/:+-]", lambda found: f"&#{ord(found[0])};", " ".join(str(value).split()))
+    return re.sub(r"[^\w .,/:+'-]", lambda found: f"&#{ord(found[0])};", " ".join(str(value).split()))
 
 
 def _literal(value: object) -> str:

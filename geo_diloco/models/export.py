@@ -132,6 +132,8 @@ def write_model(
         unshared = {name: tensor.clone(memory_format=torch.contiguous_format) for name, tensor in state.items()}
         save_file(unshared, folder / "model.safetensors")
     described = {"run": manifest.run_id(), "dtype": dtype, **(facts or {})}
+    if manifest.model.lora is None:  # a frozen base may be packed, or not loaded
+        described["parameters"] = sum(each.numel() for each in model.parameters())
     if is_pretrained and not is_adapter and (folder / CONFIG).exists():
         has_own_config = write_config(spec, assets, folder, dtype=dtype, is_whole=merges_files)
         if not has_own_config:

@@ -13,6 +13,7 @@ from geo_diloco.data.index import FileList
 from geo_diloco.data.sources import Conversation
 from geo_diloco.data.survey import read_sample, text_pieces
 from geo_diloco.errors import DataError
+from geo_diloco.models.base_files import adapt_tokenizer_to_version_4
 
 CONTEXT = 2048
 VOCABULARY_RANGE = (2048, 65536)
@@ -66,6 +67,9 @@ def model_config(parameters: int, num_tokens: int, context: int) -> dict[str, An
         "num_attention_heads": heads,
         "num_key_value_heads": shared_heads,
         "head_dim": head,
+        "hidden_act": "silu",
+        "rms_norm_eps": 1e-6,
+        "rope_theta": 10_000.0,
         "max_position_embeddings": context,
         "tie_word_embeddings": is_tied,
     }
@@ -105,5 +109,6 @@ def write_model(folder: Path, parameters: int, tokenizer: Any, context: int | No
     config = model_config(parameters, len(tokenizer), max(CONTEXT, context or 0))
     config |= {"bos_token_id": tokenizer.bos_token_id, "eos_token_id": tokenizer.eos_token_id}
     tokenizer.save_pretrained(str(folder))
+    adapt_tokenizer_to_version_4(folder)
     (folder / "config.json").write_text(json.dumps(config, indent=2) + "\n", "utf-8")
     return config

@@ -85,6 +85,7 @@ from geo_diloco.models.initial_adapter import (
 from geo_diloco.models.kernels import use_reference_kernels_on_cpu
 from geo_diloco.models.lora import base_name, linear_names
 from geo_diloco.models.modes import evaluation_mode
+from geo_diloco.models.stages import store_stages
 from geo_diloco.models.template_tokens import untrained_template_tokens
 from geo_diloco.models.vocabulary import is_blank, mean_row, needs_more_rows, resized, with_rows_of_adapter
 from geo_diloco.models.wrappers import wrapper_names
@@ -116,6 +117,7 @@ def prepare_model(
     manifest = resolve_manifest(manifest, note)
     manifest = write_tokenizer(manifest, assets, note)
     store_originals(manifest, assets)
+    store_stages(manifest.model, assets)
     spec = manifest.model
     if spec.architecture is not None:
         spec, model = _prepare_for_script(spec, assets, note)

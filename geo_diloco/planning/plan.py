@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial
@@ -116,13 +117,20 @@ def plan_run(
         plan = _recipe_plan(request, note, advice, earlier)
     else:
         plan = RunPlan(manifest=config.manifest_from_toml(config.manifest_template()), to_toml=template_text)
-    manifest = replace(plan.manifest, name=distinct_name(plan.manifest.name))
+    manifest = replace(plan.manifest, name=distinct_name(_name_of(plan.manifest, earlier)))
     about = AboutSpec() if request.public and request.needs_recipe else None
     if earlier is not None and (told := earlier.about) is not None:
         about = AboutSpec(owner=told.owner, link=told.link, license=told.license)
     plan = replace(plan, manifest=replace(manifest, about=about, admission="open" if request.public else "token"))
     _check_rank(request, plan.as_written())  # nothing may be written that `start` would refuse
     return plan
+
+
+def _name_of(manifest: RunManifest, earlier: RunManifest | None) -> str:
+    """Name a later stage after the earlier one, without that one's number among this machine's runs."""
+    if earlier is None:
+        return manifest.name
+    return re.sub(r"-run[0-9]+$", "", earlier.name)[:60] + ("-next" if manifest.data.chat is None else "-chat")
 
 
 def mbit_of(request: RunRequest, name: str) -> float | None:

@@ -11,7 +11,7 @@ from geo_diloco import tape
 from geo_diloco.bench.harness.relay import Flow, LinkQueue, Relay
 from geo_diloco.cli.monitor.status_text import status_text
 from geo_diloco.config import PeerConfig, load_manifest
-from geo_diloco.demo.files import toml_from_manifest
+from geo_diloco.config.manifest_toml import toml_from_manifest
 from geo_diloco.manifest import ElectionSpec, StopSpec
 from geo_diloco.node import replay
 from geo_diloco.node.api.standby import Standby

@@ -12,7 +12,7 @@ import pytest
 
 from geo_diloco.bench.harness.relay import Flow, Relay
 from geo_diloco.config import changed_manifest, load_manifest
-from geo_diloco.demo.files import toml_from_manifest
+from geo_diloco.config.manifest_toml import toml_from_manifest
 from geo_diloco.node import export, replay
 from geo_diloco.protocol.messages import Open, RosterChange
 from tests.support.elected_run import ElectedRun, SmallRun, told_in

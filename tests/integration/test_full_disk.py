@@ -12,7 +12,7 @@ import pytest
 
 from geo_diloco import tape
 from geo_diloco.bench.harness.runs import long_demo
-from geo_diloco.demo.files import toml_from_manifest
+from geo_diloco.config.manifest_toml import toml_from_manifest
 from geo_diloco.demo.processes import Child, Children
 from geo_diloco.node.addresses.settings import read_ports
 from geo_diloco.node.folder.rundir import RunDir

@@ -7,7 +7,7 @@ from contextlib import ExitStack
 import pytest
 
 import geo_diloco
-from geo_diloco.demo.files import toml_from_manifest
+from geo_diloco.config.manifest_toml import toml_from_manifest
 from geo_diloco.node.api.signals import DUPLICATE_S
 from geo_diloco.protocol.election.state import LEAVE_SEAT_MS
 from geo_diloco.protocol.messages import Commit

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from geo_diloco.demo.files import toml_from_manifest
+from geo_diloco.config.manifest_toml import toml_from_manifest
 from geo_diloco.manifest import ModelSpec, RunId, RunManifest, SyncSpec
 from geo_diloco.runtime.wire.invite import Invite
 from tests.support.waiting import LIMIT_S

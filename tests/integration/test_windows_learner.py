@@ -11,7 +11,7 @@ import pytest
 
 from geo_diloco.common.rotation import closed_segments
 from geo_diloco.config import load_manifest
-from geo_diloco.demo.files import toml_from_manifest
+from geo_diloco.config.manifest_toml import toml_from_manifest
 from geo_diloco.learner.checkpoint.store import load_learner
 from geo_diloco.manifest import StopSpec
 from geo_diloco.protocol.messages import Commit

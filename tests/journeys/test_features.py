@@ -12,7 +12,7 @@ from safetensors.torch import load_file
 
 from benchmarks.support.bucket import Nginx
 from geo_diloco.config import load_manifest
-from geo_diloco.demo.files import toml_from_manifest
+from geo_diloco.config.manifest_toml import toml_from_manifest
 from geo_diloco.manifest import AdaptiveSpec, ModelSpec
 from geo_diloco.node.corpus_index import read_index
 from geo_diloco.node.folder.rundir import PEER_FILES, RunDir, read_manifest

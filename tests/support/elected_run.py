@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from geo_diloco.config import load_manifest
-from geo_diloco.demo.files import toml_from_manifest
+from geo_diloco.config.manifest_toml import toml_from_manifest
 from geo_diloco.errors import RunDirError, TransferError
 from geo_diloco.manifest import ElectionSpec
 from geo_diloco.node import amend

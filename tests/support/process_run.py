@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from geo_diloco.demo.files import toml_from_manifest
+from geo_diloco.config.manifest_toml import toml_from_manifest
 from geo_diloco.manifest import EvalSpec, StopSpec, SyncSpec
 from geo_diloco.node import amend, replay
 from geo_diloco.planning.recipes.presets import demo_manifest

@@ -3,7 +3,7 @@
 import random
 from dataclasses import replace
 
-from geo_diloco.demo.files import toml_from_manifest
+from geo_diloco.config.manifest_toml import toml_from_manifest
 from geo_diloco.manifest import DataSpec, EvalSpec, ModelSpec, StopSpec, SyncSpec
 from geo_diloco.node import amend, folder_status
 from geo_diloco.planning.recipes.presets import demo_manifest

@@ -10,6 +10,7 @@ import pytest
 
 from geo_diloco.manifest import (
     FORMAT_VERSION,
+    AboutSpec,
     AdaptiveSpec,
     Asset,
     ModelSpec,
@@ -53,6 +54,7 @@ def test_every_field_is_part_of_the_run_id(field: str) -> None:
         "model": ModelSpec(config={"model_type": "mixtral"}),
         "data": dataclasses.replace(FOUNDED.data, seed=1),
         "inner": dataclasses.replace(FOUNDED.inner, warmup_steps=1),
+        "about": AboutSpec(),
         "script": ScriptSpec(),
         "adaptive": AdaptiveSpec(batch_size=8),
         "tls": True,

@@ -8,7 +8,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from geo_diloco.demo.files import toml_from_manifest
+from geo_diloco.config.manifest_toml import toml_from_manifest
 from geo_diloco.demo.processes import READY_S, Child, Children
 from geo_diloco.manifest import RunManifest, StopSpec
 from geo_diloco.tape import read_tape

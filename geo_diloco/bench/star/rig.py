@@ -13,7 +13,7 @@ from geo_diloco.bench.harness.network import Passed
 from geo_diloco.bench.harness.usage import cpu_s, machine_busy_s
 from geo_diloco.bench.star.figures import Reading, read_counters
 from geo_diloco.bench.star.plan import RigPlan, Site
-from geo_diloco.demo.files import toml_from_manifest
+from geo_diloco.config.manifest_toml import toml_from_manifest
 from geo_diloco.demo.processes import Child, Children
 from geo_diloco.errors import GeoDilocoError
 from geo_diloco.runtime.driver import now_ms

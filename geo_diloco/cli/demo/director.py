@@ -18,7 +18,8 @@ from typing import Any
 from geo_diloco import system
 from geo_diloco.cli.demo.status import StatusPoller
 from geo_diloco.cli.demo.view import DemoFrame, DemoView
-from geo_diloco.demo.files import DemoFiles, demo_run, toml_from_manifest
+from geo_diloco.config.manifest_toml import toml_from_manifest
+from geo_diloco.demo.files import DemoFiles, demo_run
 from geo_diloco.demo.processes import Child, ChildFailed, Children
 from geo_diloco.runtime.wire.authorization import Principal
 from geo_diloco.runtime.wire.invite import Invite

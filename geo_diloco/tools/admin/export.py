@@ -20,6 +20,7 @@ from geo_diloco import system
 from geo_diloco.common.description import Description
 from geo_diloco.common.observability import EventLog, compared_sizes, stderr_log
 from geo_diloco.config import checked_contacts
+from geo_diloco.config.manifest_toml import publishable_toml
 from geo_diloco.data.tokenizer_files import open_tokenizer
 from geo_diloco.errors import (
     BlobError,
@@ -166,6 +167,8 @@ def write_export(
         if with_results and adapter_scale == 1:
             _add_report(draft, weights, manifest, log, show_rows=show_rows)
         add_credit(draft, weights.folder, manifest, log)
+        is_open = is_run_open(manifest, PolicyStore(manifest, weights.folder.root).current)
+        (draft / "manifest.toml").write_text(publishable_toml(manifest, is_open=is_open), "utf-8")
         if with_results and snapshot is None:
             _report_better_snapshot(weights, metadata, manifest, log)
     if is_kept and (weights.folder is not scratch or known_folders()):  # for `remove`

@@ -17,7 +17,7 @@ import yaml
 
 from benchmarks.support.namespaces import Namespaces
 from geo_diloco.common.relay_address import RelayAddress
-from geo_diloco.demo.files import toml_from_manifest
+from geo_diloco.config.manifest_toml import toml_from_manifest
 from geo_diloco.manifest import StopSpec
 from geo_diloco.planning.recipes.presets import demo_manifest
 from geo_diloco.protocol.messages import Commit, Entry, RosterChange

@@ -18,7 +18,7 @@ import psutil
 import pytest
 import yaml
 
-from geo_diloco.demo.files import toml_from_manifest
+from geo_diloco.config.manifest_toml import toml_from_manifest
 from geo_diloco.manifest import DataSpec, ModelSpec, RunManifest, SyncSpec
 from geo_diloco.node.control.channel import send_request
 from tests.support.peers import Peers

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 import geo_diloco
-from geo_diloco.demo.files import toml_from_manifest
+from geo_diloco.config.manifest_toml import toml_from_manifest
 from geo_diloco.manifest import StopSpec
 from tests.support.forks import PYTHON
 from tests.support.process_run import Run, check_agreement, check_tapes

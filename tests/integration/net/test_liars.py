@@ -13,7 +13,7 @@ import pytest
 import torch
 
 from geo_diloco.config import changed_manifest, load_manifest, manifest_from_bytes
-from geo_diloco.demo.files import toml_from_manifest
+from geo_diloco.config.manifest_toml import toml_from_manifest
 from geo_diloco.manifest import WIRE_VERSION, BootId, BranchId, CodecSpec, FragmentId, RunId, Seq
 from geo_diloco.numerics.codecs import frame as codec
 from geo_diloco.protocol.messages import (

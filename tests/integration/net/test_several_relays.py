@@ -9,7 +9,7 @@ from dataclasses import replace
 
 import pytest
 
-from geo_diloco.demo.files import toml_from_manifest
+from geo_diloco.config.manifest_toml import toml_from_manifest
 from geo_diloco.manifest import DataSpec, ElectionSpec, EvalSpec, ModelSpec, StopSpec, SyncSpec
 from geo_diloco.node import amend, folder_status
 from geo_diloco.node.control.channel import send_request

@@ -12,7 +12,7 @@ import pytest
 from geo_diloco import tape
 from geo_diloco.cli.monitor.status_text import status_text
 from geo_diloco.config import load_manifest
-from geo_diloco.demo.files import toml_from_manifest
+from geo_diloco.config.manifest_toml import toml_from_manifest
 from geo_diloco.protocol.messages import Commit
 from tests.support.forks import PYTHON
 from tests.support.process_run import Run, check_agreement

@@ -8,8 +8,8 @@ import torch
 from transformers import AutoModelForCausalLM
 
 from geo_diloco.config import load_manifest
+from geo_diloco.config.manifest_toml import toml_from_manifest
 from geo_diloco.data.tokens import heldout_batches
-from geo_diloco.demo.files import toml_from_manifest
 from geo_diloco.manifest import InnerSpec, ModelSpec, StopSpec
 from geo_diloco.node import export
 from tests.support.elected_run import ElectedRun

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from geo_diloco.demo.files import toml_from_manifest
+from geo_diloco.config.manifest_toml import toml_from_manifest
 from geo_diloco.learner.checkpoint.store import load_learner
 from geo_diloco.manifest import DataSpec, EvalSpec, ModelSpec, RunManifest, SyncSpec
 from tests.support.waiting import LIMIT_S

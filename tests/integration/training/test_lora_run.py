@@ -19,7 +19,7 @@ import geo_diloco
 from geo_diloco.bench.harness.network import RelayNetwork
 from geo_diloco.common.observability import stderr_log
 from geo_diloco.config import PeerConfig, changed_manifest, manifest_from_toml
-from geo_diloco.demo.files import toml_from_manifest
+from geo_diloco.config.manifest_toml import toml_from_manifest
 from geo_diloco.learner.loop.builtin import train
 from geo_diloco.manifest import Asset, LoraSpec, ModelSpec, RunManifest, StopSpec
 from geo_diloco.models.builder import build_model

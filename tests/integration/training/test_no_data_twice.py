@@ -11,8 +11,8 @@ import pytest
 
 from geo_diloco import tape
 from geo_diloco.config import load_manifest, manifest_from_bytes
+from geo_diloco.config.manifest_toml import toml_from_manifest
 from geo_diloco.data.tokens import _open_source
-from geo_diloco.demo.files import toml_from_manifest
 from geo_diloco.protocol.shares.table import LeaseTable
 from tests.support.elected_run import ElectedRun
 from tests.support.tiers import weekly

@@ -11,7 +11,7 @@ from typer.testing import CliRunner
 
 from geo_diloco.cli.app import app
 from geo_diloco.config import changed_manifest, load_manifest
-from geo_diloco.demo.files import toml_from_manifest
+from geo_diloco.config.manifest_toml import toml_from_manifest
 from tests.support.chats import WORDS, numbered_chats, published_template, save_chat_model, write_chats
 from tests.support.forks import PYTHON
 from tests.support.peers import Peers

@@ -14,7 +14,7 @@ from typing import Any
 import psutil
 import pytest
 
-from geo_diloco.demo.files import toml_from_manifest
+from geo_diloco.config.manifest_toml import toml_from_manifest
 from geo_diloco.manifest import ModelSpec, RunManifest, SyncSpec
 from geo_diloco.node.control.channel import send_request, sockets_of
 from tests.support.commands import CLI

@@ -11,7 +11,7 @@ import torch
 
 import geo_diloco
 from geo_diloco.config import PeerConfig, changed_manifest
-from geo_diloco.demo.files import toml_from_manifest
+from geo_diloco.config.manifest_toml import toml_from_manifest
 from geo_diloco.errors import ConsentError, DataError
 from geo_diloco.manifest import DataSpec, ElectionSpec, ModelSpec, RunManifest
 from geo_diloco.node.api.standby import Standby

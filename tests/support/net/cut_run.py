@@ -15,7 +15,7 @@ from typing import Any
 from benchmarks.parts.gaps import commit_key, digests_equal, is_one_chain, read_observations, read_summary
 from benchmarks.parts.quality import steps_of
 from geo_diloco.config import load_manifest
-from geo_diloco.demo.files import toml_from_manifest
+from geo_diloco.config.manifest_toml import toml_from_manifest
 from geo_diloco.manifest import ElectionSpec, StopSpec
 from geo_diloco.node import replay
 from geo_diloco.node.folder.rundir import RunDir

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from geo_diloco.config import changed_manifest, manifest_from_bytes, manifest_from_toml
-from geo_diloco.demo.files import toml_from_manifest
+from geo_diloco.config.manifest_toml import toml_from_manifest
 from geo_diloco.errors import ManifestError
 from geo_diloco.manifest import PeerId, RunManifest, SyncSpec
 from geo_diloco.manifest.codec_defaults import SPARSE_DOWN, SPARSE_ETA, SPARSE_UP, fallbacks

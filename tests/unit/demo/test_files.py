@@ -8,7 +8,8 @@ from typing import Any
 
 import pytest
 
-from geo_diloco.demo.files import create_demo_files, demo_run, toml_from_manifest
+from geo_diloco.config.manifest_toml import toml_from_manifest
+from geo_diloco.demo.files import create_demo_files, demo_run
 from geo_diloco.errors import ConfigError
 from geo_diloco.manifest import CodecSpec, DataSpec, InnerSpec, ModelSpec, RunManifest, stored_form
 

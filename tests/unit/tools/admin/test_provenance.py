@@ -1,0 +1,78 @@
+"""An export says how its model was made, keeps the earlier stages and their people, and gives no path away."""
+
+import csv
+import html
+import json
+from dataclasses import replace
+
+import pytest
+from huggingface_hub import ModelCard
+
+from geo_diloco.config import manifest_from_toml
+from geo_diloco.config.manifest_toml import publishable_toml
+from geo_diloco.errors import ModelError
+from geo_diloco.manifest import AboutSpec, ModelSpec
+from geo_diloco.models.card import model_card
+from geo_diloco.models.stages import STAGES_FILE, Stage, everybody_in, store_stages
+from geo_diloco.node import export
+from geo_diloco.node.folder.rundir import RunDir, read_manifest
+from tests.support.stored_runs import copy_run
+
+PRIVATE = """
+model.pretrained = "/home/ada/models/base"
+data.source = "https://files.example/team/notes.jsonl?signature=hunter2"
+data.tokenizer = 'C:\\\\Users\\\\ada\\\\tokenizer'
+data.keep_rows = ["patient=Lovelace"]
+evaluation.prompts = ["Who is Lovelace?"]
+"""
+
+
+def test_a_later_stage_keeps_the_earlier_one_and_its_people(tmp_path):
+    founder = copy_run("release015/public", tmp_path) / "founder"
+    first = export(founder, tmp_path / "first")
+    manifest = read_manifest(RunDir(founder))
+    assert manifest_from_toml((first / "manifest.toml").read_text()).inner == manifest.inner
+    card = (first / "README.md").read_text()
+    assert f"| Size | {json.loads((first / 'geo_diloco.json').read_text())['parameters']:,} parameters |" in card
+    assert "from scratch" in card and "## Stages" not in card
+
+    (stage,) = json.loads((first / STAGES_FILE).read_text())
+    people = [["0" * 12, "Only at first", 10**6, 1], stage["people"][0]]
+    (first / STAGES_FILE).write_text(json.dumps([stage | {"name": "<b>first", "people": people}]))
+    store_stages(ModelSpec(pretrained=str(first)), founder / "assets")
+    second = export(founder, tmp_path / "second")
+    card = (second / "README.md").read_text()
+    assert "<b>first" in html.unescape(card) and "<b>" not in card and "| Only at first |" in card
+    with (second / "contributors.csv").open() as file:
+        tokens = {row["id"]: int(row["tokens"]) for row in csv.DictReader(file)}
+    assert tokens[people[1][0]] == 2 * people[1][2] and len(tokens) == 3
+    assert len(json.loads((second / STAGES_FILE).read_text())) == 2
+
+
+def test_a_name_that_is_hidden_in_a_later_stage_stays_hidden():
+    stage = Stage(name="", run="", method="", amount="", data="", people=[("ab", "Rude", 5, 1)])
+    assert everybody_in([stage, stage.model_copy(update={"people": [("ab", "", 2, 1)]})]) == [("ab", "", 7, 1)]
+
+
+def test_a_damaged_record_is_refused_before_the_run_starts(tmp_path):
+    (tmp_path / STAGES_FILE).write_text('[{"name": 1}]')
+    with pytest.raises(ModelError, match="remove the file"):
+        store_stages(ModelSpec(pretrained=str(tmp_path)), tmp_path / "assets")
+
+
+def test_the_manifest_has_no_path_and_nothing_of_a_private_corpus():
+    manifest = manifest_from_toml(PRIVATE)
+    text = publishable_toml(manifest, is_open=False)
+    assert not [each for each in ("ada", "example", "hunter2", "Lovelace") if each in text.replace("adamw", "")]
+    assert manifest_from_toml(text).data.source == "notes.jsonl"
+    shared = manifest_from_toml(publishable_toml(manifest, is_open=True))
+    assert (shared.data.keep_rows, shared.model.pretrained) == (manifest.data.keep_rows, "base")
+
+
+def test_the_card_has_what_the_owner_has_said(tmp_path):
+    about = AboutSpec(description="For gardeners.", owner="The club", data="Old books", license="apache-2.0")
+    manifest = replace(manifest_from_toml('model.config = { model_type = "llama", hidden_size = 64 }'), about=about)
+    card = ModelCard(model_card(manifest, tmp_path, None, {"training_seconds": 7200}))
+    assert card.data.license == "apache-2.0"
+    for said in ("For gardeners.", "| The club |", "| Old books |", "llama, width 64", "AdamW", "| Duration | 2"):
+        assert said in card.text
