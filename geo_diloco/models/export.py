@@ -132,8 +132,6 @@ def write_model(
         unshared = {name: tensor.clone(memory_format=torch.contiguous_format) for name, tensor in state.items()}
         save_file(unshared, folder / "model.safetensors")
     described = {"run": manifest.run_id(), "dtype": dtype, **(facts or {})}
-    if manifest.model.lora is None:  # a frozen base may be packed, or not loaded
-        described["parameters"] = sum(each.numel() for each in model.parameters())
     if is_pretrained and not is_adapter and (folder / CONFIG).exists():
         has_own_config = write_config(spec, assets, folder, dtype=dtype, is_whole=merges_files)
         if not has_own_config:
@@ -144,16 +142,25 @@ def write_model(
         _write_modelfile(manifest, model, assets, folder, Prompting.of_facts(described))
     if assets is not None and (thinks := Prompting.of_facts(described).enable_thinking) is not None:
         _set_default_of_thinking(assets, folder, enable_thinking=thinks)
+    described |= _origin_facts(manifest, model)
+    (folder / "geo_diloco.json").write_text(json.dumps(described, indent=2, sort_keys=True) + "\n", "utf-8")
+    (folder / "README.md").write_text(model_card(manifest, folder, model, described), "utf-8")
+    for path in folder.glob("*.safetensors"):  # safetensors ignores the umask
+        shutil.copymode(folder / "README.md", path)
+
+
+def _origin_facts(manifest: RunManifest, model: nn.Module) -> dict[str, object]:
+    spec = manifest.model
+    described: dict[str, object] = {}
+    if spec.lora is None:  # a frozen base may be packed, or not loaded
+        described["parameters"] = sum(each.numel() for each in model.parameters())
     if manifest.rules().is_from_scratch and manifest.data.own != "script":
         described["trained_context"] = manifest.data.sequence_length
     if spec.revision is not None:
         described |= {"base_model": spec.pretrained, "base_revision": spec.revision}
     if spec.factory is not None:
         described |= {"factory": spec.factory, "factory_arguments": dict(spec.factory_arguments)}
-    (folder / "geo_diloco.json").write_text(json.dumps(described, indent=2, sort_keys=True) + "\n", "utf-8")
-    (folder / "README.md").write_text(model_card(manifest, folder, model, described), "utf-8")
-    for path in folder.glob("*.safetensors"):  # safetensors ignores the umask
-        shutil.copymode(folder / "README.md", path)
+    return described
 
 
 def _write_script_settings(script: Description, spec: ModelSpec, assets: Path, folder: Path) -> None:

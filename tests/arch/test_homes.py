@@ -56,6 +56,7 @@ HOMES: dict[str, tuple[str, ...]] = {
         "common/machine_settings.py",
         "config/",
         "groups/",
+        "models/stages.py",
         "tape/",
         "node/",
         "runtime/storage/archive.py",
