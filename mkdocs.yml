@@ -67,6 +67,7 @@ nav:
   - Train across sites:
       - guides/pretraining.md
       - guides/public-run.md
+      - guides/collective.md
       - guides/running.md
       - guides/clusters.md
       - guides/networks.md

@@ -92,6 +92,11 @@ def finetune(
     if detach and group is None:
         raise ConfigError("--detach hands the run over to a member of a group; add --group, or leave it out")
     folder = None if group is None else GroupFolder.existing(group)
+    if folder is not None and folder.read().public is not None:
+        raise ConfigError(
+            f"--group: the runs of `finetune` are private, and anybody can join {group} and read its runs",
+            remedy=f"name a private group, or use `geo-diloco init --public` and `start --group {group}`",
+        )
     check_request(request)
     converter = converter_for(gguf)
     pending = PendingRun.of_finetune(request, group, finetune_command(request, more_words))

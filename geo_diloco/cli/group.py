@@ -70,6 +70,14 @@ def create(
     port: Annotated[
         int, typer.Option(min=1, max=65534, help="Without a relay: the first of the two TCP ports.")
     ] = GROUP_PORT,
+    public: Annotated[bool, typer.Option("--public", help="Let anybody join, and take only public runs.")] = False,
+    publish: Annotated[
+        str | None,
+        typer.Option(metavar="URL", help="With --public: the bucket or folder for the page and the downloads."),
+    ] = None,
+    public_url: Annotated[
+        str | None, typer.Option(metavar="URL", help="Where anybody can read the files of --publish.")
+    ] = None,
     as_json: AsJson = False,
 ) -> None:
     """Create a group, and print its invite.
@@ -83,9 +91,12 @@ def create(
 
     folder = GroupFolder(name)
     has_address = relay or announce or port_mapping or port != GROUP_PORT
-    if has_address or not folder.exists:
-        config = load_peer_config({"relay": relay or None, "announce": announce, "port": port}, environment={})
-        create_group(folder, config, port_mapping=port_mapping, warn=warn)
+    given = {"relay": relay or None, "announce": announce, "port": port, "publish": publish, "public_url": public_url}
+    config = load_peer_config(given, environment={})
+    create_group(folder, config, port_mapping=port_mapping, is_public=public, keeps_address=not has_address, warn=warn)
+    if folder.read().public is not None:
+        _introduce_public(folder, as_json=as_json)
+        return
     invite = folder.invite().to_string()
     if as_json:
         answer(json.dumps({"name": name, "invite": invite, "folder": str(folder.root)}))
@@ -95,6 +106,27 @@ def create(
         "Whoever has that invite can read the data of your runs. Then, on this machine, run one of these:\n\n"
         f"  geo-diloco start run.toml --group {name}    # pretrain, or train any manifest from `init`\n"
         f"  geo-diloco finetune MODEL DATA --group {name}"
+    )
+
+
+def _introduce_public(folder: GroupFolder, *, as_json: bool) -> None:
+    from geo_diloco.runtime.wire.published import PAGE_FILE
+
+    public = folder.read().public
+    page = f"{public.public_url}/{PAGE_FILE}" if public and public.publish else ""
+    invite = folder.volunteers_invite().to_string()
+    members_invite = folder.invite().to_string()
+    if as_json:
+        facts = {"name": folder.name, "invite": invite, "members_invite": members_invite, "page": page}
+        answer(json.dumps(facts | {"folder": str(folder.root)}))
+        return
+    shown = f"\n\nFrom the first run on, the group's page shows that command: {page}" if page else ""
+    answer(
+        f"Volunteers run this once, and leave it running:\n\n  geo-diloco join {invite} --volunteer --name NAME"
+        f"{shown}\n\nAnybody can read the model and the data of the group's runs. Start each with:\n\n"
+        f"  geo-diloco start run.toml --group {folder.name}\n\n"
+        f"Keep this other invite private. It makes a machine a member, which you can trust to take over:\n\n"
+        f"  {members_invite}"
     )
 
 
@@ -115,6 +147,8 @@ def members(
         answer(_table(found))
     else:
         answer(f"{folder.name} has no members; `geo-diloco group create {folder.name}` prints its invite")
+    if folder.read().public is not None:
+        say("volunteers are no members; the group's page and `geo-diloco status` show them", err=True)
 
 
 def _table(found: Sequence[Mapping[str, Any]]) -> str:
@@ -238,7 +272,7 @@ def leave(
         raise typer.Exit(1)
     was_heard = leave_group(membership)
     answer(f"this machine has left {membership.invite.name}")
-    if not was_heard:
+    if not (was_heard or membership.invite.is_for_volunteers):
         answer("Its owner is away, and will see this machine as offline until `geo-diloco group remove` names it.")
 
 
@@ -270,6 +304,9 @@ def join_group(
     given = {**for_runs, **{flag_of(name): getattr(settings, name) for name in _NOT_FOR_MEMBERS}}
     if flag := next((flag for flag, value in given.items() if value), None):
         raise ConfigError(f"{flag} needs the invite of a single run, and this is a group's; leave it out")
+    if invite.is_for_volunteers and settings.can_serve:
+        remedy = "leave out --announce and --relay, or ask the group's owner for the members' invite"
+        raise ConfigError("a volunteer can't take over a run, and opens no port", remedy=remedy)
     if at_login and exit_with_run:
         raise ConfigError("--at-login serves run after run, and --exit-with-run only one; leave one of them out")
     if settings.data_dir is not None:  # a login, or another node, has another working folder

@@ -79,6 +79,7 @@ def serve_to_group(
 ) -> None:
     """Serve a manifest's new run, or the run in a folder, until it has finished. This machine does not train."""
     from geo_diloco.cli.run_view import RunView
+    from geo_diloco.groups.consent import check_is_public
     from geo_diloco.groups.folder import GroupFolder
     from geo_diloco.node.folder.rundir import RunDir, export_command
     from geo_diloco.serving.group_run import GroupRun
@@ -88,6 +89,11 @@ def serve_to_group(
 
     folder = GroupFolder.existing(group)
     manifest = _checked_manifest(source)
+    if folder.read().public is not None:
+        check_is_public(manifest, group, source if source.is_dir() else None)
+        if settings.publish or settings.public_url:
+            remedy = f"leave it out, or give it to `geo-diloco group create {group}`"
+            raise ConfigError("--publish: all runs of a public group share one location", remedy=remedy)
     pending = PendingRun.of_start(source, group, settings.run_dir)
     raise_on_signals()
     view = RunView(counts_tokens=True)

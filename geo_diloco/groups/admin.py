@@ -9,11 +9,13 @@ from contextlib import ExitStack, suppress
 from typing import Any
 
 from geo_diloco.common.observability import printable
-from geo_diloco.config import PeerConfig, split_announce
+from geo_diloco.config import PeerConfig, split_announce, state_root
+from geo_diloco.config.peer import make_own_folder
 from geo_diloco.errors import ConfigError, DirectoryError, GeoDilocoError, RemoteProtocolError
 from geo_diloco.groups.folder import (
     GroupAddress,
     GroupFolder,
+    GroupPublishing,
     GroupRecord,
     MemberRecord,
     MemberSighting,
@@ -23,9 +25,11 @@ from geo_diloco.groups.folder import (
 from geo_diloco.groups.host import POLL_S, ROLL_CALL_S, GroupHost
 from geo_diloco.groups.rights import revoke_lost_rights
 from geo_diloco.groups.stakes import founder_folders
+from geo_diloco.manifest import RunId
 from geo_diloco.node.addresses.invites import lan_addresses
 from geo_diloco.node.addresses.settings import address_warning, relays_of
 from geo_diloco.node.folder.rundir import is_held
+from geo_diloco.node.publishing.location import PublicLocation, check_settings
 from geo_diloco.node.startup.relay import check_relay
 from geo_diloco.runtime.discovery.contacts import Contacts, read_contacts, write_contacts
 from geo_diloco.runtime.net.port_mapping import UpnpRouter
@@ -41,8 +45,44 @@ def _give_up() -> None:
     raise _Served
 
 
-def create_group(folder: GroupFolder, config: PeerConfig, *, port_mapping: bool, warn: Callable[[str], None]) -> None:
-    """Create a group, or change its address, after trying the relays or the router. Raises ConfigError."""
+def create_group(
+    folder: GroupFolder,
+    config: PeerConfig,
+    *,
+    port_mapping: bool,
+    is_public: bool,
+    keeps_address: bool,
+    warn: Callable[[str], None],
+) -> None:
+    """Create a group, or change its address or its page's, after trying those. Raises UserError."""
+    earlier = folder.read() if folder.exists else None
+    if earlier is not None and is_public and earlier.public is None:
+        raise ConfigError(
+            f"--public: {folder.name} is private, and its members have not agreed to train in public",
+            remedy="create the public group under another name",
+        )
+    is_public = is_public or (earlier is not None and earlier.public is not None)
+    if (config.publish or config.public_url) and not is_public:
+        remedy = "add --public for a new group, or give --publish to `start` for a private run"
+        raise ConfigError("--publish: only a public group has a page", remedy=remedy)
+    check_settings(config, config.public_url, state_root())
+    public = GroupPublishing(publish=config.publish, public_url=config.public_url) if is_public else None
+    address = None if earlier and keeps_address else _checked_address(folder, config, port_mapping, warn)
+    if config.publish:
+        make_own_folder(folder.root)
+        location = PublicLocation(config.publish)
+        location.check(RunId(folder.identity().peer_id))
+        location.claim(RunId(folder.identity().peer_id))
+    if address is not None:
+        _move(folder, address, public, warn)
+    if config.publish:
+        with folder.editing() as record:
+            record.public = public
+
+
+def _checked_address(
+    folder: GroupFolder, config: PeerConfig, port_mapping: bool, warn: Callable[[str], None]
+) -> GroupAddress:
     relays = relays_of(config)
     if not relays:
         address = _direct_address(config, port_mapping=port_mapping, warn=warn)
@@ -52,7 +92,13 @@ def create_group(folder: GroupFolder, config: PeerConfig, *, port_mapping: bool,
         asyncio.run(check_relay(config, must_answer=True, warn=warn))
         route = route_of(folder.identity().peer_id)
         address = GroupAddress(relay=config.relay, contacts=tuple(f"{each.endpoint}/{route}" for each in relays))
-    earlier = folder.set_address(address)
+    return address
+
+
+def _move(
+    folder: GroupFolder, address: GroupAddress, public: GroupPublishing | None, warn: Callable[[str], None]
+) -> None:
+    earlier = folder.set_address(address, public)
     if earlier.relay and address.relay and earlier != address:
         _spread_relays(folder, warn)
     elif earlier.contacts[:1] != address.contacts[:1]:

@@ -4,9 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
+from pathlib import Path
 
 from geo_diloco.errors import ConfigError, ConsentError
 from geo_diloco.manifest import RunManifest
+from geo_diloco.protocol.access import first_policy, is_run_open
+from geo_diloco.runtime.storage.policy import PolicyStore
+from geo_diloco.system import command_line
 
 
 def check_suits_group(manifest: RunManifest) -> None:
@@ -15,6 +19,17 @@ def check_suits_group(manifest: RunManifest) -> None:
         check_is_built_in(replace(manifest, data=replace(manifest.data, tokenizer="bytes")), has_data_dir=True)
     except (ConfigError, ConsentError) as error:
         raise ConfigError(f"--group: {error.problem}", remedy="start it without --group") from error
+
+
+def check_is_public(manifest: RunManifest, group: str, folder: Path | None) -> None:
+    """Refuse a run that strangers may not see, or in which they could serve. `folder` is its founder's, if any."""
+    policy = first_policy(manifest) if folder is None else PolicyStore(manifest, folder).current
+    if not is_run_open(manifest, policy):
+        remedy = "write it again with `init --public --force`" if folder is None else "serve it to a private group"
+        raise ConfigError(f"this run is private, and anybody can join {group} and read its runs", remedy=remedy)
+    if folder is not None and not policy.token_key:
+        remedy = f"first run `{command_line(['geo-diloco', 'access', str(folder), '--roles'])}`"
+        raise ConfigError("this run has no roles, so any volunteer could become its syncer", remedy=remedy)
 
 
 def check_is_built_in(manifest: RunManifest, *, has_data_dir: bool = False) -> None:

@@ -7,6 +7,7 @@ import secrets
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -18,11 +19,15 @@ from geo_diloco.common.relay_address import RELAYS_MAX, RelayAddress, parse_rela
 from geo_diloco.config import state_root
 from geo_diloco.config.peer import make_own_folder
 from geo_diloco.errors import ConfigError, RunDirError
+from geo_diloco.manifest import PeerId
 from geo_diloco.migrations.groups import with_copies
+from geo_diloco.node.folder.rundir import disk_failures
 from geo_diloco.runtime.storage.disk import atomic_write
+from geo_diloco.runtime.storage.people import HiddenStore
+from geo_diloco.runtime.wire.credit import PersonRow
 from geo_diloco.runtime.wire.group import AWAITED_MAX, GROUP_NAME, GroupInvite, MemberState, StandbyState
 from geo_diloco.runtime.wire.identity import Identity
-from geo_diloco.runtime.wire.urls import at_relays, relay_endpoints
+from geo_diloco.runtime.wire.urls import at_relays, is_relayed, relay_endpoints
 
 ONLINE_S = 10.0
 """A member counts as offline this long after its last check-in."""
@@ -44,6 +49,18 @@ class GroupAddress(BaseModel):
     port: int = 0
     port_mapping: bool = False
     contacts: tuple[str, ...] = ()
+
+    @property
+    def public_contacts(self) -> tuple[str, ...]:
+        """Those that strangers may know, without the addresses in the owner's own network."""
+        return tuple(filter(is_relayed, self.contacts)) or self.contacts[:1]
+
+
+class GroupPublishing(BaseModel):
+    """Where a public group has its page, as in the settings of these names. Each run has a folder below that."""
+
+    publish: str = ""
+    public_url: str = ""
 
 
 class RunCopy(BaseModel):
@@ -108,6 +125,8 @@ class GroupRecord(BaseModel):
     format: int = 1
     secret: str
     address: GroupAddress
+    public: GroupPublishing | None = None
+    """None in a private group. No group ever changes its kind."""
     former_relays: str = ""
     """The newest relays that were replaced. The owner looks there for the members that know no other."""
     members: dict[str, MemberRecord] = {}
@@ -183,6 +202,26 @@ class GroupRecord(BaseModel):
         self.awaited.remove(run)
         for member in self.members.values():
             member.copies.pop(run, None)
+
+
+class StageRecord(BaseModel):
+    """What a public group keeps of one run. It outlasts the run's folder."""
+
+    run: str
+    name: str
+    place: str
+    """The run's folder in the group's public location."""
+    folder: Path
+    founder: str
+    served_at: float
+    is_finished: bool = False
+    people: list[PersonRow] = []
+    hidden: list[str] = []
+
+    def hidden_now(self) -> frozenset[str]:
+        """The owner may have hidden a name since the run was served."""
+        store = HiddenStore(self.folder, run=self.run, owner=PeerId(self.founder))
+        return store.ids if store.serial else frozenset(self.hidden)
 
 
 class MemberSighting(BaseModel):
@@ -271,12 +310,17 @@ class GroupFolder:
     def invite(self) -> GroupInvite:
         record = self.read()
         key = self.identity().peer_id
-        return GroupInvite(group=key, name=self.name, secret=record.secret, contacts=record.address.contacts)
+        contacts = record.address.contacts
+        is_public = record.public is not None
+        return GroupInvite(group=key, name=self.name, secret=record.secret, contacts=contacts, is_public=is_public)
 
-    def set_address(self, address: GroupAddress) -> GroupAddress:
-        """Create the group if necessary, and return the address that it had."""
+    def volunteers_invite(self) -> GroupInvite:
+        return replace(self.invite(), secret="", contacts=self.read().address.public_contacts)
+
+    def set_address(self, address: GroupAddress, public: GroupPublishing | None = None) -> GroupAddress:
+        """Create the group if necessary, and return the address that it had. `public` is for a new group."""
         with self._locked():
-            record = self.read() if self.exists else GroupRecord(secret=_new_secret(), address=address)
+            record = self.read() if self.exists else GroupRecord(secret=_new_secret(), address=address, public=public)
             earlier = record.address
             if address != earlier:
                 record.move(address)
@@ -341,6 +385,22 @@ class GroupFolder:
         machines = ", ".join(everybody[key].describe(key) for key in found[:4])
         remedy = f"give an id; `geo-diloco group members {self.name} --json` has them in full"
         raise ConfigError(f"{problem}: {machines}", remedy=remedy)
+
+    def stages(self) -> list[StageRecord]:
+        """Return a public group's runs, with the one that was served last at the end. Raises RunDirError."""
+        stages = []
+        for path in self.root.glob("stages/*.json"):
+            try:
+                stages.append(StageRecord.model_validate_json(system.read_file(path)))
+            except (OSError, ValidationError) as exc:
+                remedy = "restore it, or delete it to take that run's credit off the group's page"
+                raise RunDirError(f"{path} is damaged", remedy=remedy) from exc
+        return sorted(stages, key=lambda each: each.served_at)
+
+    def save_stage(self, stage: StageRecord) -> None:
+        with disk_failures(self.root):
+            (self.root / "stages").mkdir(exist_ok=True)
+            atomic_write(self.root / "stages" / f"{stage.run}.json", stage.model_dump_json().encode())
 
     def sightings(self) -> dict[str, MemberSighting]:
         with suppress(OSError, ValidationError):

@@ -13,6 +13,7 @@ from typing import Any
 from geo_diloco.common.proxies import ConnectError
 from geo_diloco.common.relay_address import parse_relays
 from geo_diloco.common.retry import cancel_all
+from geo_diloco.common.tables import put_newest
 from geo_diloco.errors import ConfigError, RunDirError
 from geo_diloco.groups.folder import (
     MEMBERS_MAX,
@@ -34,7 +35,15 @@ from geo_diloco.runtime.server.group import port_error, serving_group
 from geo_diloco.runtime.server.registrations import Registrations
 from geo_diloco.runtime.server.relayed import setting_error
 from geo_diloco.runtime.server.responses import Refusal
-from geo_diloco.runtime.wire.group import STANDBYS_MAX, Announcement, CheckIn, GroupStage, MemberState, admission_proof
+from geo_diloco.runtime.wire.group import (
+    PAUSE_S_MAX,
+    STANDBYS_MAX,
+    Announcement,
+    CheckIn,
+    GroupStage,
+    MemberState,
+    admission_proof,
+)
 from geo_diloco.runtime.wire.releases import THIS_RELEASE
 
 ROLL_CALL_S = SEARCH_S + 2.0
@@ -43,6 +52,10 @@ SAVE_S = 1.0
 POLL_S = 0.05
 FOLLOW_S = 1.0
 """How often the group's record is read for new relays."""
+VOLUNTEERS_KEPT = 8192
+VOLUNTEERS_PER_S = 100
+"""The check-ins that all volunteers together are asked to keep to."""
+_HAS_RUN = (GroupStage.GATHERING, GroupStage.TRAINING)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -56,6 +69,8 @@ class GroupNotice:
     invites: Mapping[str, str] = field(default_factory=dict)
     """By member. One that has none yet is told that the run is being prepared."""
     standby_invites: Mapping[str, str] = field(default_factory=dict)
+    public_invite: str = ""
+    """The run's invite for volunteers, which has no credential."""
 
 
 class GroupHost:
@@ -65,7 +80,11 @@ class GroupHost:
         self.folder = folder
         self.notice = GroupNotice(stage=stage)
         self._warn = warn
-        self._address = folder.read().address
+        self._record = folder.read()
+        self._read_at = time.monotonic()
+        self._address = self._record.address
+        self._volunteers: dict[str, MemberSighting] = {}
+        """The oldest check-in comes first. Nothing of them is stored."""
         self._sightings = {key: MemberSighting(at=each.at) for key, each in folder.sightings().items()}
         self._told: dict[str, GroupStage] = {}
         self._saved_at = 0.0
@@ -150,7 +169,7 @@ class GroupHost:
         time.sleep(max(0.0, self._opened_at + ROLL_CALL_S - time.monotonic()))
 
     def wait_members(self, is_done: Callable[[MemberSighting], bool], limit_s: float, *, anew: bool = False) -> None:
-        """Wait until the members that are online have been told the current stage, and then report this.
+        """Wait until the members and volunteers that are online have been told the current stage, and then report this.
 
         With `anew`, only what they are told from now on counts.
         """
@@ -158,7 +177,7 @@ class GroupHost:
             self._told = {}
         deadline = time.monotonic() + limit_s
         while time.monotonic() < deadline:
-            online = {key: each for key, each in list(self._sightings.items()) if each.is_online}
+            online = {key: each for key, each in (self._volunteers | self._sightings).items() if each.is_online}
             if all(self._told.get(key) == self.notice.stage and is_done(each) for key, each in online.items()):
                 return
             time.sleep(POLL_S)
@@ -188,6 +207,8 @@ class GroupHost:
         key = check_in.member
         reply: dict[str, Any] = {"group": check_in.group, "member": key, "nonce": check_in.nonce}
         reply["release"] = THIS_RELEASE.user_agent
+        if self._record.public is not None and check_in.proof == admission_proof("", key):
+            return Announcement(**reply, **self._news_for_volunteer(check_in))
         seen = MemberSighting(**check_in.model_dump(include=set(MemberSighting.model_fields)), at=time.time())
         try:
             with self.folder.editing() as record:
@@ -212,7 +233,7 @@ class GroupHost:
         if is_trusted:
             reply |= {"relay": self._working_relay(), "relays": self._address.relay}
         invite = notice.invites.get(key, "")
-        if not invite and notice.stage in (GroupStage.GATHERING, GroupStage.TRAINING):
+        if not invite and notice.stage in _HAS_RUN:
             return Announcement(**reply, stage=GroupStage.PREPARING)
         return Announcement(
             **reply,
@@ -224,6 +245,30 @@ class GroupHost:
             standby_invite=notice.standby_invites.get(key, "") if is_trusted else "",
             standbys=record.standby_addresses(notice.run)[:STANDBYS_MAX] if record.ongoing == notice.run else [],
         )
+
+    def _news_for_volunteer(self, check_in: CheckIn) -> dict[str, Any]:
+        """Return only what a public run tells anybody. Keys cost nothing, so a volunteer causes no write."""
+        notice = self.notice
+        volunteers = self._volunteers
+        seen = MemberSighting(at=time.time(), state=check_in.state)
+        put_newest(volunteers, check_in.member, seen, VOLUNTEERS_KEPT)
+        put_newest(self._told, check_in.member, notice.stage, VOLUNTEERS_KEPT)
+        while seen.at - volunteers[oldest := next(iter(volunteers))].at > 2 * PAUSE_S_MAX:
+            del volunteers[oldest]
+        if time.monotonic() - self._read_at >= FOLLOW_S:
+            self._read_at = time.monotonic()
+            with suppress(RunDirError):
+                self._record = self.folder.read()
+        record = self._record
+        news: dict[str, Any] = {"stage": notice.stage, "ongoing": record.ongoing}
+        news["contacts"] = list(self._address.public_contacts)
+        news["pause_s"] = min(PAUSE_S_MAX, max(1.0, len(volunteers) / VOLUNTEERS_PER_S))
+        if not notice.public_invite:
+            return news | {"stage": GroupStage.PREPARING if notice.stage in _HAS_RUN else notice.stage}
+        if record.ongoing == notice.run:
+            news["standbys"] = record.standby_addresses(notice.run)[:STANDBYS_MAX]
+        run = {"run": notice.run, "title": notice.title[:100], "bases": {**notice.bases}}
+        return news | run | {"invite": notice.public_invite}
 
     def _save(self) -> None:
         self._saved_at = time.monotonic()

@@ -101,6 +101,7 @@ class GroupMember:
         *,
         is_job: bool = False,
         exits_with_run: bool = False,
+        has_card: bool = False,
     ) -> None:
         """With `node`, the ranks of its job are this member's learner. A job fails where others skip a run."""
         self._is_job = is_job or exits_with_run
@@ -112,8 +113,13 @@ class GroupMember:
         """Why its job cannot go on."""
         self._membership = membership
         self._given = config
-        limits = volunteer_limits(config, membership.disk_space())
-        self._config = config.model_copy(update=limits | {"run_dir": None, "name": member_name(config)})
+        self._has_card = has_card
+        own: dict[str, Any] = {"run_dir": None, **self._volunteer_limits()}
+        if not membership.invite.is_public:  # strangers never see a host name
+            own["name"] = member_name(config)
+        if membership.invite.is_for_volunteers:  # its console is that of a single run
+            own["log_level"] = config.log_level
+        self._config = config.model_copy(update=own)
         """Its limits are for all of this machine's processes together."""
         self._node = node
         self._hours = Hours.parse(config.hours) if config.hours else None
@@ -131,6 +137,7 @@ class GroupMember:
         """Why the owner could not be reached even if it were there."""
         self._owner_heard_at = -ABSENT_S
         """When the owner last spoke of `_run`."""
+        self._pause_s = 0.0
         self._disk_checked_at = -DISK_EVERY_S
         self._kept = membership.reported_runs()
         self._run = self._ongoing.announcement.run if self._ongoing else ""
@@ -140,6 +147,9 @@ class GroupMember:
         self._why_stopping = ""
         self.is_paused = False
         self.is_leaving = False
+
+    def _volunteer_limits(self) -> dict[str, int]:
+        return volunteer_limits(self._given, self._membership.disk_space(), has_card=self._has_card)
 
     @property
     def _learner(self) -> PeerProcess | None:
@@ -157,7 +167,7 @@ class GroupMember:
 
     @property
     def _is_owner_away(self) -> bool:
-        return time.monotonic() - self._owner_heard_at > ASK_STANDBYS_S
+        return time.monotonic() - self._owner_heard_at > ASK_STANDBYS_S + self._pause_s
 
     @property
     def _has_seen_end(self) -> bool:
@@ -204,6 +214,9 @@ class GroupMember:
         self.obstacle = obstacle
 
     def hear(self, announcement: Announcement) -> None:
+        if self._membership.invite.is_for_volunteers:  # its user has offered no port, whatever the owner says
+            announcement = announcement.model_copy(update={"is_trusted": False, "standby_invite": ""})
+        self._pause_s = announcement.pause_s
         self._membership.take_contacts(announcement)
         self._standby.use_relays(announcement.relays)
         if announcement.awaited != self._membership.awaited:
@@ -348,6 +361,8 @@ class GroupMember:
             return "this member is leaving"
         if why := self._why_resting():
             return why
+        if announced is None and self._membership.invite.is_public:
+            return "nobody of the run answers, so it may be over; waiting for it, or for the next one"
         if announced is None:
             return "nobody of the run answers, so check this machine's connection"
         if announced.stage == GroupStage.PREPARING:
@@ -383,6 +398,7 @@ class GroupMember:
                 invite=announced.invite,
                 run_dir=folder,
                 keeps_bases=True,
+                public_group=self._membership.invite.group if self._membership.invite.is_public else "",
                 download_limit=None if self._given.max_disk else self._membership.default_limit(),
                 base_bytes=sum(announced.bases.values()),
                 settings={"contacts": announced.standbys, "max_disk": self._disk_share(config, announced)} | dht,
@@ -412,7 +428,7 @@ class GroupMember:
         """
         if not config.max_disk:
             return 0
-        total = self._given.max_disk or volunteer_limits(self._given, self._membership.disk_space())["max_disk"]
+        total = self._given.max_disk or self._volunteer_limits()["max_disk"]
         served_run = self._run if self._standby.can_serve(announced) else ""
         left = total - self._membership.kept_bytes(without=served_run)
         return max(LIMIT_MIN, left * config.max_disk // self._config.max_disk)
@@ -546,13 +562,14 @@ def serve_group(
     if is_held(membership.root):
         remedy = "stop it with `geo-diloco leave`, or give a second member its own --run-dir"
         raise RunDirError(f"this machine already serves {membership.invite.name}, in {membership.root}", remedy=remedy)
-    member = GroupMember(membership, config, say, node, is_job=is_job, exits_with_run=exits_with_run)
     with ExitStack() as stack:
         commands = stack.enter_context(ExitStack())  # `geo-diloco leave` returns when this closes
         folder = hold(membership.root)
         stack.callback(folder.release)
         member_id = membership.enter().peer_id[:SHORT_ID]
-        device, has_gpu = _describe_device(config, say)
+        device, has_gpu, has_card = _describe_device(config, say)
+        job = {"is_job": is_job, "exits_with_run": exits_with_run}
+        member = GroupMember(membership, config, say, node, **job, has_card=has_card)
         if node is not None:
             device = f"{node.world_size} x {device}"
             stack.push(lambda kind, error, trace: node.dismiss_others(has_failed=error is not None))
@@ -572,6 +589,8 @@ def serve_group(
         who = f"{name} ({device}, id {member_id})"
         say(f"{who} is waiting for runs of {membership.invite.name}; leave it running. Ctrl-C stops only this machine")
         description = {"name": name, "device": device[:100], "has_gpu": has_gpu, "has_address": config.can_serve}
+        if membership.invite.is_for_volunteers:  # the owner keeps no record of it
+            description = {"name": ""}
         is_member = asyncio.run(_follow(member, membership, **description))
         if not is_member:
             raise _end_refused(membership, say)
@@ -597,7 +616,7 @@ def _end_refused(membership: MemberFolder, say: Callable[[str], None]) -> Refuse
     )
 
 
-def _describe_device(config: PeerConfig, say: Callable[[str], None]) -> tuple[str, bool]:
+def _describe_device(config: PeerConfig, say: Callable[[str], None]) -> tuple[str, bool, bool]:
     with closing(PeerProcess(config, say, role="describe")) as process:
         outcome = process.wait()
     if process.device is None:
@@ -611,6 +630,7 @@ async def _follow(member: GroupMember, membership: MemberFolder, **description: 
 
     async def keep_asking(client: GroupClient) -> None:
         nonlocal is_member
+        pause_s = 0.0
         while True:
             report = member.report()
             answer = await client.check_in(**report)
@@ -620,10 +640,11 @@ async def _follow(member: GroupMember, membership: MemberFolder, **description: 
                 member.is_leaving = True
                 return
             if answer is None:
-                await asyncio.sleep(SEARCH_S)
+                await asyncio.sleep(max(SEARCH_S, pause_s))
             else:
                 member.hear(answer)
-                await _wait_for_news(member, report["state"])
+                pause_s = answer.pause_s
+                await (asyncio.sleep(pause_s) if pause_s else _wait_for_news(member, report["state"]))
 
     async def keep_asking_standbys() -> None:
         while True:

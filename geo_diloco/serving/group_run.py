@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 from geo_diloco.common.observability import EventLog
 from geo_diloco.config import PeerConfig
 from geo_diloco.errors import ConfigError, DirectoryError
+from geo_diloco.groups.consent import check_is_public
 from geo_diloco.groups.folder import GroupFolder, taking_turns
 from geo_diloco.groups.host import GroupHost
 from geo_diloco.groups.rights import revoke_lost_rights
@@ -24,7 +25,8 @@ from geo_diloco.runtime.wire.status import RunStatus
 from geo_diloco.serving.attended import AT_WORK, POLL_S, AttendedRun
 from geo_diloco.serving.crew import GroupCrew
 from geo_diloco.serving.pending import PendingRun, record_group
-from geo_diloco.serving.progress import MachineProgress, RunProgress, training_progress
+from geo_diloco.serving.progress import MachineProgress, RunProgress, is_trained, training_progress
+from geo_diloco.serving.public_group import PublicRun, publishing_settings, volunteers_row
 from geo_diloco.serving.report import adopt_report
 from geo_diloco.serving.run import RunObserver
 from geo_diloco.serving.succession import Succession
@@ -51,13 +53,20 @@ class GroupRun(AttendedRun):
         super().__init__(pending, config, say, **choices)
         self._group = group
         self._run = ""
+        self._is_public = group.read().public is not None
+        self._public: PublicRun | None = None
+        self._may_begin = self._is_public  # volunteers come and go, and nobody waits for them
 
     def has_gpus(self) -> bool:
         return super().has_gpus() or self._has_member_gpu()
 
     def serve(self, source: RunManifest | Path, observer: RunObserver) -> RunStatus | None:
+        if self._is_public:
+            folder = source if isinstance(source, Path) else None
+            manifest = read_manifest(RunDir(source)) if isinstance(source, Path) else source
+            check_is_public(manifest, self._group.name, folder)
         if isinstance(source, RunManifest):
-            source = _for_group(source)
+            source = _for_group(source, is_public=self._is_public)
         else:
             with suppress(DirectoryError):  # the founder enforces what is saved, before it takes anybody's work
                 revoke_lost_rights(source, self._group.read().members, is_served=False)
@@ -102,6 +111,7 @@ class GroupRun(AttendedRun):
     def _address(self) -> dict[str, Any]:
         settings = self._host.founder_settings()
         self._relays = settings.get("relay", "")
+        settings |= publishing_settings(self._group, self._run)
         if self._run in (record := self._group.read()).awaited:
             settings["contacts"] = Contacts(tuple(record.standby_addresses(self._run))).addresses
         return settings
@@ -112,6 +122,9 @@ class GroupRun(AttendedRun):
         record_group(founder.run_dir, self._group.name)
         self._host.wait_roll_call()
         self._crew = GroupCrew(self._host, founder.run_dir, read_manifest(RunDir(founder.run_dir)))
+        if self._is_public:
+            public = self._public = PublicRun(self._host, founder, self._say)
+            stack.callback(lambda: public.close(goes_on=self.successor is not None))
         self._succession = stack.enter_context(closing(Succession(founder, self._crew, self._group.name, self._say)))
         if self._own is not None and not super().has_gpus() and self._has_member_gpu():
             self._own.why_idle = "leaves the training to the GPUs"
@@ -135,6 +148,8 @@ class GroupRun(AttendedRun):
         if not own.finished:
             self._succession.reclaim_if_lost(has_syncer=syncers is not None or bool(own.connected))
         self._crew.update(syncers or own)
+        if self._public is not None:
+            self._public.update(syncers or own)
         if syncers is not None and not (syncers.finished or self.detaches):
             self._succession.tell_outlook(syncers)
         return syncers or own
@@ -153,10 +168,13 @@ class GroupRun(AttendedRun):
             return RunProgress(phase="waiting for the members", machines=self._machines(status))
         if crew.is_shared and status.role != "syncer":  # this machine's figures may be stale
             return RunProgress(phase="looking for the run's syncer", machines=self._machines(status))
+        if self._is_public and not (is_trained(status) or any(each.connected for each in status.learners)):
+            return RunProgress(phase="waiting for volunteers", share=status.progress, machines=self._machines(status))
         return self._progress(status, states)
 
     def _machines(self, status: RunStatus) -> list[MachineProgress]:
-        return [*super()._machines(status), *self._crew.progress(status)]
+        volunteers = [volunteers_row(status)] if self._is_public else []
+        return [*super()._machines(status), *self._crew.progress(status), *volunteers]
 
     # ---- ending
 
@@ -173,6 +191,8 @@ class GroupRun(AttendedRun):
             time.sleep(POLL_S)
         self._reported = final
         self._crew.credit(final)
+        if self._public is not None:
+            self._public.update(final)
         return final
 
     def _collect_snapshots(self, founder: Founder) -> bool:
@@ -262,8 +282,8 @@ def _check_has_room(host: GroupHost, run: str) -> None:
         )
 
 
-def _for_group(manifest: RunManifest) -> RunManifest:
+def _for_group(manifest: RunManifest, *, is_public: bool) -> RunManifest:
     election = manifest.election
     if election.lease_seconds == RunManifest().election.lease_seconds:
         election = replace(election, lease_seconds=LEASE_S)
-    return replace(manifest, admission="token", election=election)
+    return replace(manifest, admission="open" if is_public else "token", election=election)

@@ -116,13 +116,14 @@ def _obey_join(config: PeerConfig, orders: BinaryIO, report: Report, take_part: 
 
 
 def _describe(config: PeerConfig, report: Report) -> None:
+    from geo_diloco.devices.accelerators import uses_main_memory
     from geo_diloco.node.machine.hardware import device_text, device_warning, pick_device
 
     device = pick_device(config.device)
     if warning := device_warning(config.device, device):
         print(warning, file=sys.stderr)
     name = device_text(device, len(_gpus(config)) or 1)
-    report("device", name=name, has_gpu=device.type != "cpu")
+    report("device", name=name, has_gpu=device.type != "cpu", has_card=not uses_main_memory(device))
 
 
 def _gpus(config: PeerConfig) -> list[str]:
@@ -141,6 +142,7 @@ def _train(config: PeerConfig, orders: BinaryIO, report: Report) -> None:
         from geo_diloco.models.lora import import_libraries
         from geo_diloco.node.api.builtin import join_and_train
         from geo_diloco.node.folder.bases import keep_bases
+        from geo_diloco.node.folder.person import record_public_group
         from geo_diloco.node.folder.rundir import RunDir
         from geo_diloco.node.startup.consent import record_member
 
@@ -149,6 +151,8 @@ def _train(config: PeerConfig, orders: BinaryIO, report: Report) -> None:
     if not (line := orders.readline()):
         return
     order = json.loads(line)
+    if order.get("public_group"):
+        record_public_group(Path(order["run_dir"]), order["public_group"])
     may_begin = threading.Event()
     _follow_in_background(orders, lambda order: may_begin.set())
 

@@ -216,7 +216,7 @@ COMMANDS["finetune"] = sorted(
     .difference(["--script", "--labels", "--maximize", "--minimize"])
 )
 GROUP = {
-    "create": ["--announce", "--json", "--port", "--port-mapping", "--relay"],
+    "create": ["--announce", "--json", "--port", "--port-mapping", "--public", "--public-url", "--publish", "--relay"],
     "members": ["--json"],
     "trust": ["--revoke", "--yes"],
     "remove": ["--json", "--yes"],

@@ -57,7 +57,7 @@ class ScriptedProcess:
 
 
 class Bench:
-    def __init__(self, root, monkeypatch, node=None, *, is_job=False, exits_with_run=False, **settings):
+    def __init__(self, root, monkeypatch, node=None, *, is_job=False, exits_with_run=False, invite=INVITE, **settings):
         self.root = root
         self.learners = []
         self.standbys = []
@@ -66,7 +66,7 @@ class Bench:
         monkeypatch.setattr(member_module, "start_learners", self._start_learner)
         monkeypatch.setattr(standby_module, "PeerProcess", self._start_standby)
         job = {"is_job": is_job, "exits_with_run": exits_with_run}
-        self.member = GroupMember(MemberFolder(INVITE, root), PeerConfig(**settings), self.said.append, node, **job)
+        self.member = GroupMember(MemberFolder(invite, root), PeerConfig(**settings), self.said.append, node, **job)
 
     def _start_learner(self, config, *_):
         self.learners.append(ScriptedProcess(config))

@@ -47,6 +47,16 @@ class VolunteerNeeds:
 
 
 @dataclass(frozen=True, kw_only=True)
+class PublicStage:
+    """Another run of a public group."""
+
+    name: str
+    tokens: int
+    page: str
+    """Relative to the group's page. Empty unless the run has finished."""
+
+
+@dataclass(frozen=True, kw_only=True)
 class PublicSummary:
     """The content of the page, which is also published as JSON."""
 
@@ -79,6 +89,9 @@ class PublicSummary:
     needs: VolunteerNeeds | None
     bytes_per_hour: int | None
     """A volunteer's traffic at the run's present pace."""
+    group: str = ""
+    """On a public group's page, its name. `people`, `leaders` and `invite` then cover all its runs."""
+    stages: tuple[PublicStage, ...] = ()
 
 
 def summarize(

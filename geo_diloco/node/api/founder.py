@@ -13,6 +13,7 @@ from geo_diloco.common.observability import EventLog
 from geo_diloco.config import PeerConfig
 from geo_diloco.errors import SlowError
 from geo_diloco.manifest import RunManifest
+from geo_diloco.monitoring.public_page.summary import PublicSummary
 from geo_diloco.node.addresses.settings import uses_dht, with_stored_settings
 from geo_diloco.node.api.metrics import serve_metrics
 from geo_diloco.node.api.thread import NodeThread
@@ -31,6 +32,8 @@ from geo_diloco.node.startup.relay import check_relay
 from geo_diloco.runtime.discovery.dht import load_library
 from geo_diloco.runtime.net.client import has_blob
 from geo_diloco.runtime.storage.archive import Shortfall
+from geo_diloco.runtime.wire.credit import PersonRow
+from geo_diloco.runtime.wire.status import RunStatus
 from geo_diloco.runtime.wire.urls import url_from_address
 
 __all__ = ["Founder", "FounderInfo", "ListeningPeer"]
@@ -237,6 +240,19 @@ class Founder(ListeningPeer):
         session = self._node.transfers.session
         asked = (try_peer(has_blob(session, url_from_address(address), each), ANSWER_S) for each in chunks)
         return all(map(self._thread.wait, asked))
+
+    def _public_figures(
+        self, status: RunStatus, *, is_leaving: bool
+    ) -> tuple[list[PersonRow], frozenset[str], PublicSummary | None]:
+        """Return everybody's credit, the ids whose names are hidden, and the content of the page if there is one."""
+
+        def read() -> tuple[list[PersonRow], frozenset[str], PublicSummary | None]:
+            book = self._node.credit_book()
+            publisher = self._node.publisher
+            summary = None if publisher is None else publisher.summary(status, "", is_leaving=is_leaving)
+            return book.people(), book.hidden.ids, summary
+
+        return self._thread.call(read)
 
     def _leave_outages_to_caller(self) -> None:
         """Keep the log from saying that no relay answers."""

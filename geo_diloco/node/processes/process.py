@@ -52,6 +52,8 @@ class JoinOrder:
     invite: str
     run_dir: Path | None
     keeps_bases: bool = False
+    public_group: str = ""
+    """The id of the public group whose run it is."""
     download_limit: int | None = None
     """The most bytes that the run's files may have, with the corpus that a standby copies."""
     base_bytes: int = 0
@@ -84,8 +86,8 @@ class PeerProcess:
         """About when a learner last finished a step, on the monotonic clock."""
         self.is_complete = False
         """Whether a standby has the finished run's model, and its report if it is the syncer."""
-        self.device: tuple[str, bool] | None = None
-        """With `describe`: the device's name, and whether it is a GPU."""
+        self.device: tuple[str, bool, bool] | None = None
+        """With `describe`: the device's name, whether it is a GPU, and whether it has memory of its own."""
         self._gpus: list[str] | None = None
         self._is_ready = False
         self._outcome: LearnerOutcome | None = None
@@ -209,7 +211,7 @@ class PeerProcess:
         elif event["event"] == "complete":
             self.is_complete = event["is_complete"]
         elif event["event"] == "device":
-            self.device = event["name"], event["has_gpu"]
+            self.device = event["name"], event["has_gpu"], event.get("has_card", False)
             self._gpus = event.get("gpus", [])
         elif "kind" in event:
             self._outcome = LearnerOutcome(failure=failure_from(event))

@@ -18,7 +18,7 @@ from geo_diloco.common.retry import Backoff, at_most
 from geo_diloco.config import PeerConfig
 from geo_diloco.errors import BackupError, BlobError, RemoteProtocolError, TransferError
 from geo_diloco.monitoring.public_page.render import page_files
-from geo_diloco.monitoring.public_page.summary import VolunteerNeeds, summarize
+from geo_diloco.monitoring.public_page.summary import PublicSummary, VolunteerNeeds, summarize
 from geo_diloco.node.backup.location import BackupUnavailable, off_loop
 from geo_diloco.node.context import NodeContext
 from geo_diloco.node.folder.finished import mark_page, unfinished_page_advice
@@ -53,6 +53,10 @@ CHECKED_FILE = "public-location"
 
 def state_bytes_max(num_parameters: int) -> int:
     return max(STATE_BYTES_MIN, STATE_COPIES * 4 * num_parameters)
+
+
+def page_period_s(age_s: float) -> float:
+    return min(PAGE_EVERY_S[1], max(PAGE_EVERY_S[0], age_s / 20))
 
 
 async def check_public_location(ctx: NodeContext) -> None:
@@ -239,7 +243,7 @@ class Publisher:
             await asyncio.sleep(POLL_S)
             now = time.monotonic()
             is_finished = self._core.ledger.finished is not None
-            every_s = min(PAGE_EVERY_S[1], max(PAGE_EVERY_S[0], (now - began_at) / 20))
+            every_s = page_period_s(now - began_at)
             if self._blobs_to_offer() is None or (now - written_at < every_s and is_finished == was_finished):
                 continue
             written_at = now
@@ -258,10 +262,7 @@ class Publisher:
             return mark_page(ctx.run_dir, is_open=False)
         has_roles = bool(ctx.policy.current.token_key)  # otherwise a stranger could become the syncer
         invite = public_invite(self.invite).to_string() if self.invite is not None and has_roles else ""
-        status = RunStatus.parse(self._status())
-        parameters = sum(ctx.layout.num_elements)
-        told: dict[str, Any] = {"about": ctx.manifest.about, "needs": self._needs, "parameters": parameters}
-        summary = summarize(status, invite=invite, now=time.time(), is_stopped=is_leaving, **told)
+        summary = self.summary(RunStatus.parse(self._status()), invite, is_leaving=is_leaving)
         await off_loop(lambda: self._location.write_page(page_files(summary)))
         mark_page(ctx.run_dir, is_open=summary.state != "finished")
 
@@ -278,6 +279,11 @@ class Publisher:
             per_sweep=sweep_bytes(manifest, count),
             num_fragments=layout.num_fragments,
         )
+
+    def summary(self, status: RunStatus, invite: str, *, is_leaving: bool) -> PublicSummary:
+        parameters = sum(self._ctx.layout.num_elements)
+        told: dict[str, Any] = {"about": self._ctx.manifest.about, "needs": self._needs, "parameters": parameters}
+        return summarize(status, invite=invite, now=time.time(), is_stopped=is_leaving, **told)
 
     async def _check_public_url(self) -> None:
         mark = self._location.mark_of(self._ctx.run)

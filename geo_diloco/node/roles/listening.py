@@ -230,6 +230,7 @@ class ListeningNode(Node):
             self.backups = BackupScheduler(
                 ctx, self.core, self.keeper, self.compactor, self.locator, endpoints.credit.book
             )
+        self.credit_book = endpoints.credit.book
         self.publisher = Publisher(ctx, self.core, transfers, self.status) if ctx.config.publish else None
         self._interpret(
             {

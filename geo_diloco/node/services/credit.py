@@ -16,7 +16,7 @@ from geo_diloco.errors import RemoteProtocolError
 from geo_diloco.manifest import PeerId
 from geo_diloco.node.context import NodeContext
 from geo_diloco.node.folder.credit import CreditBook
-from geo_diloco.node.folder.person import person_in, person_key_path
+from geo_diloco.node.folder.person import person_in, person_key_path, public_group_of
 from geo_diloco.node.search import try_peer
 from geo_diloco.node.startup.join import JoinContext
 from geo_diloco.protocol.chain.ledger import Ledger
@@ -207,11 +207,12 @@ class CreditReporter:
 
 
 def _claim_of(join: JoinContext, config: PeerConfig, log: EventLog) -> PersonClaim:
-    """A group fills in its members' names with their host names, so those never count as chosen."""
+    """A private group fills in its members' names with their host names, so those never count as chosen."""
     grant = join.invite.grant
-    is_member = grant is not None and bool(machine_of_invite(grant.name))
+    public_group = public_group_of(join.run_dir.root)
+    is_member = grant is not None and bool(machine_of_invite(grant.name)) and not public_group
     try:
-        person = person_in(join.invite.run)
+        person = person_in(public_group or join.invite.run)
     except OSError as exc:
         text = f"this folder has a record of its own, as the person's key can't be kept: {exc}"
         log.note("credit", f"{text}; set {PERSON_KEY_VARIABLE} or XDG_STATE_HOME", level="warning", cause=exc)

@@ -27,6 +27,7 @@ DETAIL_CHARACTERS_MAX = 400
 BASES_MAX = 512
 AWAITED_MAX = 16
 STANDBYS_MAX = 7
+PAUSE_S_MAX = 60.0
 
 
 def _checked_address(text: str) -> str:
@@ -87,10 +88,16 @@ class GroupInvite:
     name: str
     secret: str = field(repr=False)
     contacts: tuple[str, ...]
+    is_public: bool = False
+
+    @property
+    def is_for_volunteers(self) -> bool:
+        """Whether it is the invite of a public group's page. Its holders train, and never become members."""
+        return self.is_public and not self.secret
 
     def to_string(self) -> str:
         fields = {GROUP_FIELD: self.group, "name": self.name, "secret": self.secret, "contacts": self.contacts}
-        return encode_fields(fields)
+        return encode_fields(fields | ({"public": True} if self.is_public else {}))
 
     @classmethod
     def parse(cls, text: str) -> GroupInvite | None:
@@ -105,7 +112,9 @@ class GroupInvite:
         has_texts = isinstance(secret, str) and isinstance(name, str) and GROUP_NAME.fullmatch(name)
         if not (has_texts and is_peer_id(group) and isinstance(contacts, list) and _are_contacts(contacts)):
             raise InviteError("invite: it names a group, but is malformed; ask for a new one")
-        return cls(group=PeerId(str(group)), name=str(name), secret=str(secret), contacts=tuple(contacts))
+        is_public = fields.get("public") is True
+        key = PeerId(str(group))
+        return cls(group=key, name=str(name), secret=str(secret), contacts=tuple(contacts), is_public=is_public)
 
 
 def _are_contacts(values: list[object]) -> bool:
@@ -191,7 +200,7 @@ class Announcement(_GroupMessage):
     run: _Run = ""
     title: _Label = ""
     invite: _Invite = ""
-    """A learner invite for this member alone."""
+    """A learner invite for this member alone. Volunteers get the run's public one."""
     bases: Annotated[dict[_Key, Annotated[int, Field(ge=0)]], Field(max_length=BASES_MAX)] = {}
     """The sizes of the base model's files, by their digests."""
     is_trusted: bool = False
@@ -208,6 +217,8 @@ class Announcement(_GroupMessage):
     """The run that members go on with, even if the owner's command is about another, or about none."""
     awaited: Annotated[list[_Run], Field(max_length=AWAITED_MAX)] = []
     """The runs whose state standbys must keep, because the owner may lack some of it."""
+    pause_s: Annotated[float, Field(ge=0, le=PAUSE_S_MAX)] = 0.0
+    """How long a volunteer waits before it asks again. It grows with their number."""
 
     @property
     def signer(self) -> str:

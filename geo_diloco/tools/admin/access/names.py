@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import time
 from collections.abc import Sequence
 from pathlib import Path
@@ -12,13 +13,15 @@ from geo_diloco.common.peer_names import CHOICES_MAX, name_in
 from geo_diloco.errors import ConfigError, DirectoryError
 from geo_diloco.node.folder.credit import CreditBook, folder_credit
 from geo_diloco.node.folder.finished import folder_ledger
+from geo_diloco.node.folder.person import public_group_of
 from geo_diloco.node.search import all_answers, try_peer
 from geo_diloco.runtime.net.client import exchange_people, fetch_people
-from geo_diloco.runtime.wire.credit import HIDDEN_MAX, HiddenNames, PeopleExchange, clean_name
+from geo_diloco.runtime.wire.credit import HIDDEN_MAX, ID_CHARACTERS, HiddenNames, PeopleExchange, clean_name
 from geo_diloco.tools.admin.access.folder import owner_folder
 from geo_diloco.tools.admin.access.publisher import PolicyPublisher, publishing
 
 ANSWER_S = 60.0
+_ID = re.compile(rf"[0-9a-f]{{{ID_CHARACTERS}}}")
 
 
 def set_hidden(run_dir: Path, who: str, *, is_hidden: bool, contacts: Sequence[str] = ()) -> dict[str, Any]:
@@ -29,7 +32,8 @@ def set_hidden(run_dir: Path, who: str, *, is_hidden: bool, contacts: Sequence[s
         is_finished = ledger.finished is not None
         async with publishing(owner, waits=not is_finished) as publisher:
             await _exchange(publisher, book)
-            person = await _resolve(publisher, book, who, is_hidden=is_hidden)
+            is_groups_id = bool(public_group_of(run_dir) and _ID.fullmatch(who))  # perhaps of an earlier run
+            person = who if is_groups_id else await _resolve(publisher, book, who, is_hidden=is_hidden)
             ids = book.hidden.ids | {person} if is_hidden else book.hidden.ids - {person}
             if len(ids) > HIDDEN_MAX:
                 raise ConfigError(f"{HIDDEN_MAX:,} names are hidden, which is the limit", remedy="show one again first")
