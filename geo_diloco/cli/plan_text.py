@@ -18,12 +18,13 @@ from geo_diloco.node.resources.estimates import can_spare_disk, disk_bytes, esti
 from geo_diloco.node.resources.fitting import can_keep_masters_on_host, cpu_micro_batch
 from geo_diloco.node.resources.training_memory import ModelMemory, Workload
 from geo_diloco.numerics.fragments import Layout
-from geo_diloco.planning.plan import RunPlan, mbit_of
+from geo_diloco.planning.plan import RunPlan
 from geo_diloco.planning.recipes.manifest_text import epochs_text
 from geo_diloco.planning.recipes.recipe import Recipe
 from geo_diloco.planning.request import RunRequest
 from geo_diloco.planning.rules.quality import FACTOR_MAX
 
+EPOCHS_MANY = 10
 SMALL_STATE_BYTES = 2 * 10**9
 """A model whose weights and optimizer state are smaller fits any machine with a GPU."""
 
@@ -32,18 +33,14 @@ def init_lines(request: RunRequest, plan: RunPlan) -> list[str]:
     """Say what was chosen, and what each role needs."""
     if request.script:
         return _script_lines(plan.manifest, plan.parameters)
-    if plan.recipe is None:
+    if plan.servers is None:
         return _factory_lines(plan)
-    recipe = plan.recipe
-    rates = mbit_of(request, "syncer_link"), mbit_of(request, "uplink")
-    links = fleet_text.assumed_links(*rates, is_site=bool(request.gpus))
+    recipe = plan.servers.recipe
     return [
         *_data_lines(recipe, example_characters=400),
-        *_summary_lines(recipe),
+        *_summary_lines(recipe, counts_tokens=request.tokens is not None),
         *fleet_text.evaluation_lines(recipe),
-        *fleet_text.time_lines(recipe, request.step_seconds, links, counts_tokens=request.tokens is not None),
-        *fleet_text.traffic_lines(recipe, request.step_seconds, links),
-        *_server_lines(request, recipe, plan),
+        *fleet_text.estimate_lines(request, plan.servers),
     ]
 
 
@@ -69,7 +66,7 @@ def _epochs_text(recipe: Recipe) -> str:
     return epochs_text(recipe.manifest.stop.tokens / recipe.corpus_tokens)
 
 
-def _summary_lines(recipe: Recipe) -> list[str]:
+def _summary_lines(recipe: Recipe, *, counts_tokens: bool) -> list[str]:
     manifest = recipe.manifest
     budget = f"the run stops after {manifest.stop.tokens:,} tokens"
     if recipe.is_endless:
@@ -83,6 +80,8 @@ def _summary_lines(recipe: Recipe) -> list[str]:
         if manifest.data.own
         else f"corpus: about {size_text(recipe.corpus_bytes)}; {budget}, {_epochs_text(recipe)}",
     ]
+    if counts_tokens and not manifest.data.own and manifest.stop.tokens > EPOCHS_MANY * recipe.corpus_tokens:
+        lines.append("warning: over so many epochs, a model mostly memorises its corpus. Add data, or lower --tokens.")
     if _is_served(manifest):
         lines.append("  with serve = true, whoever may join can download it; without, learners need --data-dir")
     devices = "GPUs" if recipe.on_gpu else "CPUs (--device cuda sizes it for GPUs)"
@@ -169,40 +168,10 @@ def _gpu_summary(manifest: RunManifest, layout: Layout, ranks: int) -> str:
     return text
 
 
-def _server_lines(request: RunRequest, recipe: Recipe, plan: RunPlan) -> list[str]:
-    if plan.one_server is None or not (request.learners or request.syncer_link or request.uplink):
-        return []
-    is_summarized = request.uplink or not request.gpus
-    lines = ["", _link_summary(recipe, request, plan.one_server.step_seconds)] if is_summarized else [""]
-    if plan.servers is not None:
-        return [*lines, *fleet_text.fleet_lines(plan.servers, plan.one_server)]
-    if request.learners:
-        return [*lines, "servers: the founder alone is enough for a run this short."]
-    return [*lines, *(fleet_text.capacity_lines(plan.one_server) if request.syncer_link else ())]
-
-
-def _link_summary(recipe: Recipe, request: RunRequest, step_seconds: float) -> str:
-    manifest = recipe.manifest
-    mbit = mbit_of(request, "uplink")
-    up, down = (recipe.mbit(codec, step_seconds) for codec in (manifest.codec_up, manifest.codec_down))
-    origin = "" if request.step_seconds else " (a guess; set --step-seconds)"
-    text = (
-        f"{'uplink' if mbit else 'traffic'}: {manifest.codec_up.name} codec, at first merged every "
-        f"{manifest.sync.interval_steps} steps. With steps of {step_seconds:g} s{origin},\n"
-        f"a learner needs {up:,.2f} Mbit/s up and {down:,.2f} down."
-    )
-    if mbit and up > mbit:
-        text += (
-            f"\nwarning: that exceeds {mbit:g} Mbit/s, so learners will lower their density or skip rounds.\n"
-            "Raise data.batch_size, or train fewer parameters (--lora)."
-        )
-    return text
-
-
 def _factory_lines(plan: RunPlan) -> list[str]:
     lines = [f"model: {plan.parameters:,} parameters, trained by your own script"]
     if not plan.measures_itself:
-        lines.append("give the model a method heldout_metrics() or heldout_loss(), and the run will report it")
+        lines.append("the run has no held-out loss, unless you give the model a method heldout_metrics()")
     return [*lines, "if the model reads text, set data.tokenizer in the manifest, so that the export includes it"]
 
 

@@ -55,10 +55,8 @@ class RunPlan:
     """Whether a factory's model has held-out figures of its own."""
     recipe: Recipe | None = None
     """Present if the built-in loop trains the run, and the request `needs_recipe`."""
-    one_server: ServerPlan | None = None
-    """The founder's load if it served the described fleet alone."""
     servers: ServerPlan | None = None
-    """Present if the request has a number of learners, and the run is long enough to need a plan for them."""
+    """Present with `recipe`. It has the founder alone, unless a number of learners needs more."""
 
     @property
     def text(self) -> str:
@@ -289,19 +287,20 @@ def _recipe_plan(
             f"--tokens {request.tokens}: that is less than one step of each learner",
             remedy="give the whole count, or add a unit, as in 20M or 100B",
         )
-    return _fleet_plan(recipe, request) if request.describes_fleet else _plan_of(recipe)
+    return _plan_of(_servers_of(recipe, request))
 
 
-def _plan_of(recipe: Recipe) -> RunPlan:
+def _plan_of(servers: ServerPlan) -> RunPlan:
     from geo_diloco.planning.recipes.recipe import to_toml
 
+    recipe = servers.recipe
     manifest = replace(recipe.adaptive_manifest(), name=run_name(recipe.manifest.model))
     if recipe.is_endless:
         manifest = replace(manifest, stop=StopSpec())
-    return RunPlan(manifest=manifest, to_toml=partial(to_toml, recipe), recipe=recipe)
+    return RunPlan(manifest=manifest, to_toml=partial(to_toml, recipe), recipe=recipe, servers=servers)
 
 
-def _fleet_plan(recipe: Recipe, request: RunRequest) -> RunPlan:
+def _servers_of(recipe: Recipe, request: RunRequest) -> ServerPlan:
     """Fit the codecs, the interval and the fragments to the learners' uplinks, and then to the servers."""
     from geo_diloco.models.builder import run_layout
     from geo_diloco.planning.recipes.capacity import ServerPlan, fit_fragments, fit_servers, fit_uplink
@@ -309,9 +308,8 @@ def _fleet_plan(recipe: Recipe, request: RunRequest) -> RunPlan:
     seconds = request.step_seconds or recipe.guess_step_seconds()
     if uplink_mbit := mbit_of(request, "uplink"):
         recipe = fit_uplink(recipe, uplink_mbit, seconds)
-    recipe = fit_fragments(recipe, uplink_mbit or math.inf, seconds)
+    if request.describes_fleet:
+        recipe = fit_fragments(recipe, uplink_mbit or math.inf, seconds)
     link_mbit = mbit_of(request, "syncer_link") or math.inf
     alone = ServerPlan(recipe=recipe, layout=run_layout(recipe.manifest), step_seconds=seconds, link_mbit=link_mbit)
-    servers = fit_servers(alone) if request.learners and not alone.is_brief else None
-    recipe = servers.recipe if servers else recipe
-    return replace(_plan_of(recipe), one_server=alone, servers=servers)
+    return fit_servers(alone) if request.learners and not alone.is_brief else alone

@@ -41,8 +41,6 @@ MEASURED_LEARNERS_MAX = 1000
 
 ALONE_SECONDS_MAX = 120
 """A run that ends within this time gains nothing from more machines, since they take about as long to join."""
-STAY_S = 2 * 3600
-"""How long a volunteer is assumed to stay, before another takes the place and downloads the weights."""
 
 Resource = Literal["ingress", "egress", "processor"]
 
@@ -98,15 +96,26 @@ class ServerPlan:
     def servers_max(self) -> int:
         return min(SERVERS_MAX, self.layout.num_fragments)
 
+    @property
+    def sweep_seconds(self) -> float:
+        return self.recipe.manifest.sync.interval_steps * self.step_seconds
+
+    def learner_mbit(self) -> tuple[float, float, float]:
+        """Return the rates of one learner's deltas, of its updates, and of the commits that it receives."""
+        recipe = self.recipe
+        up = recipe.mbit(recipe.manifest.codec_up, self.step_seconds)
+        down = recipe.mbit(recipe.manifest.codec_down, self.step_seconds)
+        commit_bytes = COMMIT_BYTES_PER_LEARNER * recipe.learners * self.layout.num_fragments
+        return up, down, 8 * commit_bytes / self.sweep_seconds / 1e6
+
     def load(self) -> ServerLoad:
         """Estimate the load of a syncer that merges as many fragments as any other server."""
         recipe, manifest, learners = self.recipe, self.recipe.manifest, self.recipe.learners
-        sweep_s, fragments = manifest.sync.interval_steps * self.step_seconds, self.layout.num_fragments
+        sweep_s, fragments = self.sweep_seconds, self.layout.num_fragments
         own_fragments = math.ceil(fragments / self.servers)
         own = own_fragments / fragments
 
-        up, down = (recipe.mbit(codec, self.step_seconds) for codec in (manifest.codec_up, manifest.codec_down))
-        commits = 8 * COMMIT_BYTES_PER_LEARNER * learners * fragments / sweep_s / 1e6
+        up, down, commits = self.learner_mbit()
         ingress = own * learners * up + (1 - own) * down
         egress = (own * down + commits) * (learners + self.servers - 1)
 
@@ -132,7 +141,7 @@ class ServerPlan:
 
     def busy_seconds(self) -> float:
         """Return for how long a sweep keeps that resource busy."""
-        return self.bottleneck()[1] * self.recipe.manifest.sync.interval_steps * self.step_seconds
+        return self.bottleneck()[1] * self.sweep_seconds
 
     def fits(self) -> bool:
         return round(self.bottleneck()[1], 6) <= LOAD_MAX
@@ -143,10 +152,6 @@ class ServerPlan:
         seconds = self.recipe.guess_seconds(self.recipe.learners, self.step_seconds)
         slowdown = max(1.0, replace(self, servers=1).bottleneck()[1] / LOAD_MAX)
         return self.recipe.is_fine_tune and seconds * slowdown < ALONE_SECONDS_MAX
-
-    def link_needed_mbit(self) -> float:
-        load = self.load()
-        return max(load.ingress_mbit, load.egress_mbit) / LOAD_MAX
 
     def with_learners(self, learners: int) -> ServerPlan:
         return replace(self, recipe=replace(self.recipe, learners=learners))
@@ -165,13 +170,6 @@ class ServerPlan:
         """Return for how long a sweep keeps the busiest server's processor busy."""
         return replace(self, link_mbit=math.inf).busy_seconds()
 
-    def servers_with_churn(self) -> int:
-        """Return how many servers' links carry the updates, and also the joins of volunteers who stay for `STAY_S`."""
-        recipe = self.recipe
-        is_long = recipe.steps_per_learner * self.step_seconds > STAY_S
-        joins_mbit = 8 * join_bytes(recipe, is_at_start=False) * recipe.learners / STAY_S / 1e6 if is_long else 0.0
-        return math.ceil((self.servers * self.load().egress_mbit + joins_mbit) / (LOAD_MAX * self.link_mbit))
-
     def joining_seconds(self) -> float:
         """Return the least time in which the servers can send the model to every learner."""
         size = join_bytes(self.recipe, is_at_start=True)
@@ -185,38 +183,6 @@ def join_bytes(recipe: Recipe, *, is_at_start: bool) -> int:
     if recipe.base_bytes and not is_public(recipe.manifest.model):
         size += recipe.base_bytes
     return size
-
-
-@dataclass(frozen=True, kw_only=True)
-class ChurnTraffic:
-    """The bytes per second that all servers together send to volunteers, each of whom stays for `STAY_S`."""
-
-    joins: float
-    updates: float
-    corpus: float
-    published: float
-    """What they send instead if a public location carries the downloads."""
-
-    @property
-    def total(self) -> float:
-        return self.joins + self.updates + self.corpus
-
-
-def churn_traffic(recipe: Recipe, *, update_bytes: float, sweep_s: float, step_seconds: float) -> ChurnTraffic:
-    """`update_bytes` is the size of a sweep's updates. Newcomers of one sweep share a published copy of the weights."""
-    learners = recipe.learners
-    joins_per_s = learners / STAY_S
-    commits = learners * COMMIT_BYTES_PER_LEARNER * learners * recipe.manifest.sync.num_fragments / sweep_s
-    is_served = any(part.serve for part in recipe.manifest.data.parts())
-    corpus_share_per_s = learners * recipe.step_tokens / step_seconds / max(1, recipe.corpus_tokens)
-    corpus = recipe.corpus_bytes * corpus_share_per_s if is_served else 0.0
-    published_weights = 4 * recipe.parameters * min(joins_per_s, 1 / sweep_s)
-    return ChurnTraffic(
-        joins=joins_per_s * join_bytes(recipe, is_at_start=False),
-        updates=learners * update_bytes / sweep_s + commits,
-        corpus=corpus,
-        published=published_weights + update_bytes / sweep_s + commits + corpus,
-    )
 
 
 def fit_uplink(recipe: Recipe, mbit: float, step_seconds: float) -> Recipe:

@@ -202,7 +202,7 @@ class Recipe:
         is_half = (model.config or {}).get("dtype") in ("float16", "bfloat16")
         return (2 if is_half else 4) * sum(base_layout(model).num_elements) if model.lora else 0
 
-    def guess_step_seconds(self) -> float:
+    def step_operations(self) -> int:
         """Assume 6 operations per token and trained parameter, and 4 per frozen one. Add attention and Muon."""
         model = self.manifest.model
         frozen = sum(base_layout(model).num_elements) if model.lora else 0
@@ -212,8 +212,17 @@ class Recipe:
         operations = (6 * self.parameters + 4 * frozen + attention) * self.manifest.rules().tokens_per_step
         if self.manifest.inner.optimizer == "muon":
             operations += muon_operations(model) // _muon_ranks(self.gpus or 1)
-        flops = SITE_GPU_FLOPS if self.gpus else GPU_FLOPS if self.on_gpu else CPU_FLOPS
-        return _rounded(max(STEP_SECONDS_MIN, operations / flops), 2)
+        return int(operations)
+
+    @property
+    def assumed_device(self) -> tuple[str, float]:
+        """What a learner is taken to train on, and its operations per second."""
+        if self.gpus:
+            return "an H100", SITE_GPU_FLOPS
+        return ("an RTX 3090", GPU_FLOPS) if self.on_gpu else ("a CPU", CPU_FLOPS)
+
+    def guess_step_seconds(self) -> float:
+        return _rounded(max(STEP_SECONDS_MIN, self.step_operations() / self.assumed_device[1]), 2)
 
     def guess_seconds(self, learners: int, step_seconds: float) -> float:
         """Estimate how long equal learners take to train the budget."""

@@ -5,7 +5,6 @@ from __future__ import annotations
 import itertools
 import json
 import re
-from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -13,15 +12,14 @@ import pytest
 from typer.testing import CliRunner
 
 from geo_diloco.cli.app import app
-from geo_diloco.cli.fleet_text import assumed_links, time_lines
 from geo_diloco.config import load_manifest, manifest_from_toml
 from geo_diloco.data.tokens import batches_for
 from geo_diloco.errors import ConfigError, UserError
-from geo_diloco.manifest import ChatSpec, DataSpec, ModelSpec, RunManifest, StopSpec
+from geo_diloco.manifest import ChatSpec, DataSpec, ModelSpec, RunManifest
 from geo_diloco.models.builder import build_model
 from geo_diloco.models.pretrained import prepare_model
 from geo_diloco.planning.recipes.presets import demo_model_config
-from geo_diloco.planning.recipes.recipe import Recipe, RecipeOptions, choose_settings, make_recipe, to_toml
+from geo_diloco.planning.recipes.recipe import Recipe, RecipeOptions, choose_settings, to_toml
 from tests.support.model_folders import save_folder
 from tests.support.tuned_fleet import Fleet
 
@@ -39,6 +37,12 @@ def _files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 def init(*arguments: str) -> tuple[RunManifest, str]:
     result = CliRunner().invoke(app, ["init", "--force", *arguments], catch_exceptions=False)
     return load_manifest(Path("run.toml")), result.stdout
+
+
+def figure(said: str, words: str) -> float:
+    """Return the number after the words, in bytes if it is a size."""
+    number, unit = re.search(rf"{words} (\d[\d,]*(?:\.\d+)?) ?([kMGT]B)?", said).groups()
+    return float(number.replace(",", "")) * 1000 ** ("kMGT".index(unit[0]) + 1 if unit else 0)
 
 
 def test_the_manifest_works_from_another_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -109,16 +113,18 @@ def test_sites_are_planned_by_their_gpus_and_a_budget_in_tokens():
     manifest, said = init(*job, "--gpus", "8", "--tokens", "100B")
     assert (manifest.stop.tokens, manifest.adaptive.tokens, manifest.data.heldout_share) == (10**11, None, 0.001)
     assert "a guessed 1.4 s per step" in said and "context of 1,024 tokens" in said and "--parallel fsdp" in said
-    interval, each = map(float, re.search(r"merge every (\d+) steps. Each sends ([\d.]+)", said).groups())
+    interval, each = figure(said, "merge every"), figure(said, "learner sends")
     assert each == pytest.approx(1236 * 3.7 / (interval * 1.4), rel=0.01)
-    assert float(re.search(r"syncer's site receives ([\d.]+)", said)[1]) == pytest.approx(3 * each, rel=0.01)
-    assert float(re.search(r"uses one, it sends ([\d.]+)", said)[1]) == pytest.approx(6 * each, rel=0.01)
+    assert figure(said, "server receives") == pytest.approx(3 * each, rel=0.01)
+    rented_days = figure(said, "H100 would take an estimated")
+    assert rented_days == pytest.approx(figure(said, "time at best:"), rel=0.15), "24 GPUs take as many hours"
+    assert "on an H100 (350 TFLOP/s)" in said
     assert 2.5 < float(re.search(r"about ([\d.]+) times as fast", said)[1]) < 3
     remedy = re.search(r"they need `(--tokens \S+)`", said)[1].split()
     assert 1.05e11 < init(*job, "--gpus", "8", *remedy)[0].stop.tokens < 1.2e11
     manifest, said = init(*job, "--gpus", "8", "--tokens", "100B", "--syncer-link", "50mbit")
     assert "needs 1 server" in said
-    planned = int(re.search(r"learners merge every (\d+) steps", said)[1])
+    planned = figure(said, "merge every")
     assert manifest.sync.interval_steps == pytest.approx(planned, abs=1) and planned > 200
     assert "a guessed 1.7 s per step" in init(*job, "--gpus", "8", "--tokens", "100B", "--sequence-length", "8192")[1]
 
@@ -150,48 +156,69 @@ def test_a_thinner_uplink_changes_the_interval_and_then_the_codec() -> None:
     assert (thin.codec_up.name, thin.sync.interval_steps) == ("int4", 45)
     assert (thinner.codec_up.name, thinner.codec_down.name) == ("sparse", "sparse")
     assert thinner.sync.merge_embeddings == "rda" and thinner.codec_up_choices
-    assert "needs 0.07 Mbit/s up" in said and "warning" not in said
-    assert "warning: that exceeds 0.1 Mbit/s" in init("--uplink", "100kbit", "--step-seconds", "0.001")[1]
+    assert 0.05 < figure(said, "learner sends") <= 0.1 and "warning" not in said
+    assert "warning: an uplink of 0.1 Mbit/s" in init("--uplink", "100kbit", "--step-seconds", "0.001")[1]
 
 
-def test_the_relays_traffic_is_that_of_both_directions_for_every_learner() -> None:
-    _, said = init("--device", "cpu", "--learners", "4", "--step-seconds", "0.1", "--epochs", "100")
-    up, down = re.search(r"Each sends ([\d.]+) Mbit/s and receives ([\d.]+)", said).groups()
-    rate, hourly = re.search(r"it sends ([\d.]+) Mbit/s: about ([\d.]+) GB an hour", said).groups()
-    assert float(rate) == pytest.approx(4 * (float(up) + float(down)), rel=0.1)
-    assert float(hourly) == pytest.approx(float(rate) * 3600 / 8000, rel=0.1)
+@pytest.mark.parametrize(
+    "flags",
+    [
+        "--tokens 20M",
+        "--learners 1 --gpus 1 --tokens 1B",
+        "--learners 3 --tokens 2583000 --step-seconds 1.05",
+        "--learners 3 --device cuda --tokens 1B --uplink 100kbit",
+        "--learners 40 --syncer-link 2mbit --tokens 1B",
+        "--learners 120 --step-seconds 30 --tokens 1B --public",
+        "--learners 8 --step-seconds 100 --model tiny",
+    ],
+)
+def test_the_estimate_agrees_with_itself(flags):
+    said = init(*flags.split())[1]
+    learners = figure(flags, "--learners") if "--learners" in flags else 1
+    assert set(re.findall(r"(?:with|fleet of|worth:|note:) (\d+) learner", said)) == {f"{learners:g}"}
+    assert said.count("merge every") == said.count("in the whole run") == 1
+    assert len(re.findall("link of \\d", said)) <= 1
+    amount, unit = re.search(r"time at best: ([\d.]+) (\w+)", said).groups()
+    seconds = float(amount) * {"s": 1, "min": 60, "h": 3600, "days": 86400}[unit]
+    up, down = figure(said, "learner sends"), figure(said, "and receives")
+    joining = figure(said, "of which") if "for joining" in said else 0
+    assert figure(said, "run: about") - joining == pytest.approx(learners * (up + down) * seconds * 1e6 / 8, rel=0.05)
+    if "--learners" not in flags:
+        return
+    servers = figure(said, "(?:needs|fit on)")
+    received, sent = figure(said, "server receives"), figure(said, "and sends")
+    assert servers * received >= 0.99 * learners * up and servers * sent >= 0.99 * learners * down
+    assert figure(said, "link of") >= max(received, sent)
 
 
-def test_the_relays_traffic_counts_the_shorter_interval_of_a_fleet() -> None:
-    manifest, said = init("--model", "tiny", "--data", CORPUS, "--step-seconds", "100", "--uplink", "9gbit")
-    total = re.search(r"and ([\d.]+) MB in the whole run", said)[1]
+def test_the_estimate_names_its_gpu_and_compares_with_a_rented_one():
+    said = init("--device", "cuda", "--learners", "3", "--tokens", "1B")[1]
+    assert "on an RTX 3090 (30 TFLOP/s)" in said and "One rented H100 would take an estimated" in said
+    assert "RTX" not in init("--device", "cuda", "--learners", "3", "--step-seconds", "2")[1]
+
+
+def test_a_budget_in_tokens_of_very_many_epochs_is_warned_of():
+    assert "mostly memorises" in init("--data", CORPUS, "--tokens", "1B")[1]
+    assert "mostly memorises" not in init("--data", CORPUS, "--tokens", "200k")[1]
+
+
+def test_the_traffic_counts_the_shorter_interval_of_a_fleet() -> None:
+    manifest, said = init("--model", "tiny", "--data", CORPUS, "--step-seconds", "100", "--learners", "8")
     parameters = int(re.search(r"([\d,]+) (trained )?parameters", said)[1].replace(",", ""))
     merges_alone = manifest.stop.tokens / manifest.rules().tokens_per_step / manifest.sync.interval_steps
-    assert float(total) * 1e6 > 2 * merges_alone * 2 * 0.47 * parameters > 0
+    assert figure(said, "run: about") - figure(said, "of which") > 2 * merges_alone * 2 * 0.47 * parameters > 0
 
 
-def test_the_traffic_of_a_long_run_counts_volunteers_who_come_and_go() -> None:
-    _, said = init("--device", "cpu", "--learners", "120", "--step-seconds", "30", "--tokens", "1B")
-    said = " ".join(said.split())
-    parameters = int(re.search(r"([\d,]+) parameters", said)[1].replace(",", ""))
-    joins, gigabytes = re.search(r"([\d,]+) join in a day. The servers then send ([\d.]+) GB a day", said).groups()
-    assert joins == "1,440" and float(gigabytes) * 1e9 == pytest.approx(1440 * 4 * parameters, rel=0.01)
-    direct, published = (float(re.search(rf"{words} ([\d.]+) Mbit", said)[1]) for words in ("that is", "servers only"))
-    assert direct > 8 * float(gigabytes) * 1e3 / 86400 and direct > published > 0
-    assert "that is for learners that stay" not in said
-    said = init(
-        "--device", "cpu", "--learners", "120", "--step-seconds", "300", "--tokens", "1B", "--syncer-link", "100kbit"
-    )[1]
-    assert "that is for learners that stay" in said
-
-
-def test_a_slow_founder_is_told_what_a_relay_would_gain() -> None:
-    recipe = make_recipe(ModelSpec(pretrained="tiny"), DataSpec(source=CORPUS), on_gpu=False, note=print)
-    recipe = replace(recipe, parameters=42_000_000, manifest=replace(recipe.manifest, stop=StopSpec(tokens=300_000)))
-    at_home = "\n".join(time_lines(recipe, 2.7, assumed_links(None, None)))
-    direct, relayed = re.search(r"uplink of 20 Mbit/s lets 8 learners merge (\d+) times?, or (\d+)", at_home).groups()
-    assert int(relayed) > 2 * int(direct)
-    assert "with a relay" not in "\n".join(time_lines(recipe, 2.7, assumed_links(10_000, None)))
+def test_the_traffic_of_a_long_public_run_counts_volunteers_who_come_and_go() -> None:
+    fleet = "--device", "cpu", "--learners", "120", "--tokens", "1B"
+    said = init(*fleet, "--step-seconds", "30", "--public")[1]
+    newcomers = figure(said, "2 hours,")
+    assert newcomers == pytest.approx(1440 * figure(said, "time at best:"), rel=0.05)
+    assert figure(said, "of which") == pytest.approx(newcomers * 4 * figure(said, "model:"), rel=0.01)
+    assert figure(said, "and sends") > figure(said, "together only") > 0
+    assert "to serve those who join" not in said
+    assert "volunteer" not in init(*fleet, "--step-seconds", "30")[1]
+    assert "to serve those who join" in init(*fleet, "--step-seconds", "300", "--syncer-link", "100kbit", "--public")[1]
 
 
 def test_each_fleet_flag_works_alone() -> None:
@@ -201,8 +228,10 @@ def test_each_fleet_flag_works_alone() -> None:
     manifest, said = init("--device", "cpu", "--syncer-link", "7.14mbit")
     assert manifest == plain and "carries 7 learners; 4 servers carry 21." in said and "bottleneck: egress" in said
     _, said = init("--device", "cpu", "--learners", "4", "--step-seconds", "0.1")
-    assert "4 learners needs 1 server" in said and "needs a link of 2mbit" in said and "warning" not in said
-    assert "join invite.txt --no-train --host 0.0.0.0 --announce HOST" in said
+    assert "4 learners needs 1 server" in said and "warning" not in said
+    link = re.search(r"needs a link of (\w+)", said)[1]
+    again = init("--device", "cpu", "--learners", "4", "--step-seconds", "0.1", "--syncer-link", link)[1]
+    assert figure(again, "merge every") == figure(said, "merge every") and "needs 1 server" in again
 
 
 def test_the_servers_never_undo_what_the_uplink_needs() -> None:
@@ -211,7 +240,7 @@ def test_the_servers_never_undo_what_the_uplink_needs() -> None:
     assert thin.codec_up.name == "sparse" and thin.sync.interval_steps > 24
     thinner, said = init(*fleet, "--syncer-link", "100kbit")
     assert thinner.codec_up == thin.codec_up and thinner.sync.interval_steps > thin.sync.interval_steps
-    assert "needs 2 servers" in said
+    assert "needs 2 servers" in said and "join invite.txt --no-train --host 0.0.0.0 --announce HOST" in said
 
 
 def test_a_lora_run_is_planned_for_its_adapters() -> None:
@@ -250,7 +279,7 @@ def test_an_ambiguous_column_names_the_flag_that_settles_it() -> None:
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        (["--from-scratch"], "without --model"),
+        (["--from-scratch"], "add --model, or --size"),
         (["--uplink", "5"], "--uplink: '5' is not"),
         (["--step-seconds", "1"], "without --uplink"),
         (["--learners", "0"], "--learners 0: .* from 1 to 10000"),
