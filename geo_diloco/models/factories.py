@@ -54,8 +54,9 @@ def from_factory(name: str, arguments: Mapping[str, Any]) -> nn.Module:
         module = _import(module_name, function_name)
     except (Exception, SystemExit) as error:  # importing runs arbitrary code, which may even call sys.exit
         raise ModelError(
-            f"model.factory = {name!r}: {one_line(error)}; the module must be importable on every peer, or be a "
-            "file in the current folder whose function has @geo_diloco.model_factory"
+            f"model.factory = {name!r}: {one_line(error)}; this model's code is not sent with the run, so get it from "
+            "the run's owner. The module must be importable on every peer, or be a file in the current folder whose "
+            "function has @geo_diloco.model_factory"
         ) from error
     function = getattr(module, function_name, None)
     if function is None:

@@ -125,6 +125,11 @@ def prepare_model(
         spec, model = _prepare_lora(spec, manifest.data, assets, note, runs_model=runs_model)
     else:
         model = build_model(spec, with_weights=True)
+        if manifest.evaluation.prompts and not hasattr(model, "generation_config"):
+            raise ModelError(
+                "evaluation.prompts: only a language model of transformers can answer them, and this model is none",
+                remedy="remove that key from the manifest",
+            )
         check_balance(manifest, model)
         if spec.pretrained is not None:
             spec = _with_actual_tying(spec, model)

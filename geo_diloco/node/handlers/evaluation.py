@@ -115,6 +115,8 @@ class EvaluationHandler:
         if ctx.manifest.script is not None:  # only the learners can measure a script run
             return
         await self._model.run(self._model.build)
+        if ctx.manifest.model.factory is not None and self._model.can_run and not self._model.can_measure:
+            ctx.log.note("evaluation", "this run has no held-out loss, since its model has no method heldout_metrics()")
         is_predictable = ctx.manifest.model.factory is None and ctx.manifest.data.own is None
         if is_predictable and self._model.device.type == "cpu":
             trained = sum(ctx.layout.num_elements)

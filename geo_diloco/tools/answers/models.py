@@ -39,6 +39,7 @@ from geo_diloco.tools.admin.runs import find_run
 from geo_diloco.tools.admin.weights import StoredWeights
 
 ADAPTER_CONFIG = "adapter_config.json"
+_FROM_FACTORY = "this model is built by a factory function, and `chat` and `evaluate` do not run such models"
 
 
 @dataclass(frozen=True)
@@ -83,6 +84,8 @@ class ChatOpener:
         if (folder / "config.json").exists() or (not folder.exists() and is_hub_name(source) and "/" in source):
             opener = partial(self._open_whole, source, with_base=with_base)
             return FoundModel(_prompting_of(source), names, opener, _trained_context(source))
+        if (folder / "geo_diloco.json").exists() and "factory" in _read_json(folder / "geo_diloco.json"):
+            raise ModelError(_FROM_FACTORY, remedy=f"load it in Python, as {folder / 'README.md'} shows")
         raise ConfigError(f"{source[:200]} is no model, adapter or run; `geo-diloco runs` lists this machine's runs")
 
     def _open_run(self, weights: StoredWeights, *, with_base: bool, needs_tokenizer: bool) -> dict[str, ChatModel]:
@@ -90,7 +93,9 @@ class ChatOpener:
         spec = manifest.model
         is_generative = spec.architecture is None or spec.architecture.endswith(("ForCausalLM", "LMHeadModel"))
         lacks_tokenizer = needs_tokenizer and manifest.data.tokenizer == "bytes"
-        if spec.factory is not None or not is_generative or lacks_tokenizer:
+        if spec.factory is not None:
+            raise ModelError(_FROM_FACTORY, remedy="`export` it, and load it in Python as the export's README.md shows")
+        if not is_generative or lacks_tokenizer:
             raise ModelError("this run's model is no language model with a tokenizer; `export` it, and read its README")
         if not weights.is_final:
             self._log.note("model", f"this is the model so far (commit {weights.commit}); the run may not be finished")

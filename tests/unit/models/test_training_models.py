@@ -12,8 +12,9 @@ import torch
 from torch import nn
 
 from geo_diloco.errors import ModelError
-from geo_diloco.manifest import ModelSpec
+from geo_diloco.manifest import EvalSpec, ModelSpec, RunManifest
 from geo_diloco.models.builder import build_model, model_factory, with_config
+from geo_diloco.models.pretrained import prepare_model
 from geo_diloco.numerics.fragments import named_trainable
 from geo_diloco.planning.recipes.presets import demo_model_config
 from tests.support.training.tiny_config import TINY
@@ -185,6 +186,12 @@ def test_a_factory_that_is_not_one_is_refused_without_being_called(factory: str,
 def test_a_factory_that_fails_on_its_arguments_is_a_model_error() -> None:
     with pytest.raises(ModelError, match="TypeError"):
         build_model(ModelSpec(factory="models_of_the_test:make_linear", factory_arguments={"depth": 5}))
+
+
+def test_prompts_are_refused_for_a_model_that_cannot_answer(tmp_path) -> None:
+    model = ModelSpec(factory="models_of_the_test:make_linear")
+    with pytest.raises(ModelError, match=r"evaluation\.prompts: only a language model"):
+        prepare_model(RunManifest(model=model, evaluation=EvalSpec(prompts=("Hi",))), tmp_path, pytest.fail)
 
 
 def test_a_manifest_without_a_model_is_refused() -> None:
