@@ -5,6 +5,7 @@ import shutil
 import signal
 from contextlib import contextmanager, suppress
 
+import psutil
 import pytest
 
 from benchmarks.support.bucket import S3_VARIABLES, Nginx, SeaweedFS
@@ -146,3 +147,28 @@ def test_nothing_of_a_private_run_is_readable(tmp_path):
     secrets += [path.read_bytes()[-24:] for path in blobs if path.stat().st_size]
     assert len(blobs) > 4
     assert not [each for each in secrets if each in published]
+
+
+def test_machines_that_sleep_through_the_end_are_told(tmp_path):
+    with served_folder(tmp_path) as nginx, PublishedRun(tmp_path, tmp_path / "www/run", nginx) as run:
+        manifest = (tmp_path / "run.toml").read_text().replace("sync = {", "sync = { places = 1,")
+        (tmp_path / "run.toml").write_text(f'admission = "open"\n{manifest}')
+        run.open()
+        invite = run.wait(run.page, "the page")["invite"]
+        run.learner("ada", invite, "--name", "ada", "--no-elector")
+        run.wait_trained("ada")
+        run.learner("bob", invite)
+        run.wait(lambda: "waiting list" in run.log("bob"), "bob to wait")
+        parents = [psutil.Process(run.processes[name].pid) for name in ("ada", "bob")]
+        sleepers = [each for parent in parents for each in (parent, *parent.children(recursive=True))]
+        try:
+            for each in sleepers:
+                each.suspend()
+            run.run("finish", "finish", tmp_path / "founder")
+            run.wait(lambda: run.page()["state"] == "finished", "the last page")
+            run.stop("founder")
+        finally:
+            for each in sleepers:
+                each.resume()
+        assert [run.ended(name) for name in ("ada", "bob")] == [0, 0]
+        assert all(f"its result is at {run.url}/index.html" in run.log(name) for name in ("ada", "bob"))
