@@ -169,10 +169,11 @@ def _time_lines(request: RunRequest, plan: ServerPlan, fleet: _Estimate) -> list
     if recipe.guess_seconds(1, plan.step_seconds) < ALONE_SECONDS_MAX:
         lines.append("  One machine would do: this run is over about as soon as others have joined it.")
     elif recipe.learners > 1 or recipe.gpus != 1 or request.step_seconds:
-        seconds = max(1.0, rented.guess_seconds(1, rented.step_operations() / SITE_GPU_FLOPS))
+        seconds = rented.guess_seconds(1, rented.step_operations() / SITE_GPU_FLOPS)
+        amount = "only minutes" if seconds < ALONE_SECONDS_MAX else duration_text(seconds)
         lines.append(
-            f"  One rented H100 would take an estimated {duration_text(seconds)} for this budget, if it reaches "
-            f"{SITE_GPU_FLOPS / 1e12:g} TFLOP/s. We have measured no GPU."
+            f"  One rented H100 would take {amount} for this budget. That is an estimate from "
+            f"{SITE_GPU_FLOPS / 1e12:g} TFLOP/s: we have measured no GPU."
         )
     return lines + (_worth_lines(request, plan, fleet) if recipe.learners > 1 else [])
 

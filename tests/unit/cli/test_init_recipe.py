@@ -116,7 +116,7 @@ def test_sites_are_planned_by_their_gpus_and_a_budget_in_tokens():
     interval, each = figure(said, "merge every"), figure(said, "learner sends")
     assert each == pytest.approx(1236 * 3.7 / (interval * 1.4), rel=0.01)
     assert figure(said, "server receives") == pytest.approx(3 * each, rel=0.01)
-    rented_days = figure(said, "H100 would take an estimated")
+    rented_days = figure(said, "H100 would take")
     assert rented_days == pytest.approx(figure(said, "time at best:"), rel=0.15), "24 GPUs take as many hours"
     assert "on an H100 (350 TFLOP/s)" in said
     assert 2.5 < float(re.search(r"about ([\d.]+) times as fast", said)[1]) < 3
@@ -193,7 +193,7 @@ def test_the_estimate_agrees_with_itself(flags):
 
 def test_the_estimate_names_its_gpu_and_compares_with_a_rented_one():
     said = init("--device", "cuda", "--learners", "3", "--tokens", "1B")[1]
-    assert "on an RTX 3090 (30 TFLOP/s)" in said and "One rented H100 would take an estimated" in said
+    assert "on an RTX 3090 (30 TFLOP/s)" in said and "One rented H100 would take only minutes" in said
     assert "RTX" not in init("--device", "cuda", "--learners", "3", "--step-seconds", "2")[1]
 
 
