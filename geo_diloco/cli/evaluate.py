@@ -48,14 +48,19 @@ def evaluate(
     ] = None,
     compare: Annotated[bool, typer.Option("--compare", help="Also score the model's base.")] = False,
     as_json: Annotated[bool, typer.Option("--json", help="Print the scores as JSON.")] = False,
+    likelihood: Annotated[
+        bool | None,
+        typer.Option("--likelihood/--generate", help="How multiple-choice rows are answered.", show_default=False),
+    ] = None,
     max_tokens: MaxTokensFlag = 256,
     device: DeviceFlag = "auto",
     **flags: Any,
 ) -> None:
     """Score a model's answers to the rows of a file, or its loss on text.
 
-    The file is read as the model's training data was, unless flags say otherwise. Answers are greedy. Plain text and
-    token files give the loss and the bits per byte.
+    The file is read as the model's training data was, unless flags say otherwise. Answers are greedy.
+    Multiple-choice rows are scored by likelihood, as lm_eval does, unless the model learnt to write their answers.
+    Plain text and token files give the loss and the bits per byte.
     """
     check_number("--max-tokens", max_tokens, 1, 1 << 20)
     source = model_source(model)
@@ -66,13 +71,19 @@ def evaluate(
             from geo_diloco.tools.answers.predictions import prediction_writer
 
             found = ChatOpener(device, scratch, stderr_log(None, level="info")).find(source, with_base=compare)
-            text = _find_text(file, found.prompting, request, wants_answers=predictions is not None)
+            target = predictions and Path(os.path.expanduser(predictions))
+            path = Path(os.path.expanduser(file))
+            has_choices = _wants_likelihood(path, found.prompting, request, likelihood=likelihood)
+            wants_answers = predictions is not None or likelihood is False
+            text = None if has_choices else _find_text(file, found.prompting, request, wants_answers=wants_answers)
+        if has_choices:
+            _score_choices(found, path, stack.enter_context(prediction_writer(target, [path])), as_json=as_json)
+            return
         if text is not None:
             _measure_text(found, text, as_json=as_json)
             return
         with keep_talking("loading the model"):
             questions = _read(file, found.prompting, request)
-            target = predictions and Path(os.path.expanduser(predictions))
             write = stack.enter_context(prediction_writer(target, questions.paths))
             models = found.load(system=None if request.system is None else "")  # the rows then have their own
         by_model = _score(models, questions, max_tokens, write)
@@ -94,6 +105,48 @@ def _with_flags(message: str) -> str:
     for key, name in OPTION_OF_KEY.items():
         message = message.replace(f"data.{key}", option_flag(name if name in READING_OPTIONS else "prompt_field"))
     return message
+
+
+def _wants_likelihood(path: Path, trained: Prompting, request: RunRequest, *, likelihood: bool | None) -> bool:
+    """A model that has learnt to write the right choice is asked as in its training."""
+    from geo_diloco.data.multiple_choice import has_choices
+
+    stated = [name for name in READING_OPTIONS if getattr(request, name) != getattr(RunRequest(), name)]
+    if likelihood and stated:
+        raise ConfigError(f"--likelihood finds the fields by their names; leave out {option_flag(stated[0])}")
+    if likelihood is not None:
+        return likelihood
+    return not stated and not any(each.option_fields or each.prompt for each in trained.rows) and has_choices(path)
+
+
+def _score_choices(found: FoundModel, path: Path, write: WriteRecord, *, as_json: bool) -> None:
+    from geo_diloco.data.multiple_choice import read_questions
+    from geo_diloco.learner.evaluation.likelihood import count_right
+    from geo_diloco.tools.answers.evaluation import choice_records, choose_with
+
+    questions = read_questions(path)
+    first = questions[0]
+    total = len(questions)
+    _note(f"scoring {total:,} multiple-choice question(s) by likelihood; to have answers written, add --generate")
+    _note(f"first prompt: {first.prompt[:200]!r}")
+    _note(f"right answer: {first.choices[first.answer][:200]!r}")
+    with keep_talking("loading the model"):
+        models = found.load(needs_tokenizer=False)
+    with _progress(total * len(models), "scoring", "scored") as advance:
+        answers = {name: choose_with(each, questions, advance) for name, each in models.items()}
+    for record in choice_records(questions, answers):
+        write(record)
+    counts = {name: count_right(questions, each) for name, each in answers.items()}
+    chance = sum(1 / len(each.choices) for each in questions) / total
+    if as_json:
+        shares = {name: {key: right / total for key, right in each.items()} for name, each in counts.items()}
+        answer(json.dumps({"scored": total, "chance": chance} | shares.pop("model") | shares))
+        return
+    for name, each in counts.items():
+        label = f"{name + ':':7}" if len(counts) > 1 else ""
+        for title, right in (("Accuracy", each["acc"]), ("Length-normalised accuracy", each["acc_norm"])):
+            answer(f"{label}{title}: {right / total:.1%} ({right:,} of {total:,} rows; {interval_text(right, total)})")
+    answer(f"Guessing would give {chance:.1%}")
 
 
 def _find_text(file: str, trained: Prompting, request: RunRequest, *, wants_answers: bool) -> TextFiles | None:

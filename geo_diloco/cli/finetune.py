@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from geo_diloco.serving.pending import PendingRun
 
 _NOT_FLAGS = (
-    *("size", "tokenizer"),
+    *("size", "tokenizer", "choices"),
     *("model", "data", "device", "lora", "public", "from_run", "gpus", "tokens", "schedule", "snapshot"),
     *("factory", "own_data", "script", "maximize", "minimize", "labels"),  # members run no script and lend no files
 )

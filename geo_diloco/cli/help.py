@@ -40,7 +40,7 @@ SECTIONS = {
     "init": {
         "Other beginnings": "--from --factory --own-data --tokenizer",
         "Your own trainer": "--script --maximize --minimize --labels",
-        "Training": "--epochs --tokens --learning-rate --sequence-length --test-data",
+        "Training": "--epochs --tokens --learning-rate --sequence-length --test-data --choices",
         **_DATA_AND_FLEET,
         "Fleet and links": f"{_DATA_AND_FLEET['Fleet and links']} --gpus",
     },

@@ -68,6 +68,7 @@ _NOT_EMPTY = {"min_length": 1, "max_length": 4096}
 _ASSET_NAME = r"^[a-z]{1,20}(/[A-Za-z0-9_][A-Za-z0-9_.-]{0,99}){1,2}$"
 _STORES_ANY_NAME = sys.platform not in ("win32", "darwin")
 SET_BY_START = ("founder", "nonce", "wire_version", "assets", "tls", "token_key", "plans_for_usual_fleet")
+CHOICE_FILES_MAX = 7
 LABELS_MAX = 4096
 DESCRIPTIONS_MAX = 1024
 _TEMPLATES = ("system", "prompt", "answer", "text")
@@ -168,6 +169,7 @@ _LIMITS: dict[type, dict[str, dict[str, Any]]] = {
         "model_url": _LINK,
     },
     ScriptSpec: {"maximize": _METRIC, "minimize": _METRIC, "epochs": {"ge": 0.0, "le": 10_000}},
+    EvalSpec: {"questions": {"ge": 1, "le": 100_000}},
     OuterSpec: {"gain_max": {"ge": 0.0, "le": 1e6}},
     CodecSpec: {"block": {"ge": 16, "le": 4096}, "density": {"ge": DENSITY_MIN, "le": DENSITY_MAX}},
     ElectionSpec: {"lease_seconds": {"ge": 1.0, "le": 300.0}, "electors": {"ge": 1, "le": 7}},
@@ -195,6 +197,7 @@ def _section(spec: type) -> type[BaseModel]:
     if spec is EvalSpec:
         prompt = typing.Annotated[str, Field(min_length=1, max_length=2000)]
         types["prompts"] = typing.Annotated[tuple[prompt, ...], Field(strict=False, max_length=8)]
+        types["choices"] = typing.Annotated[tuple[prompt, ...], Field(strict=False, max_length=CHOICE_FILES_MAX)]
     if spec is AdaptiveSpec:
         types["betas"] = typing.Annotated[tuple[float, float], Field(strict=False)] | None
     if spec is SyncSpec:
@@ -537,6 +540,9 @@ def _script_conflicts(manifest: RunManifest) -> Iterator[tuple[str, Any, str]]:
 
 def _data_conflicts(manifest: RunManifest, *, founded: bool) -> Iterator[tuple[str, Any, str]]:
     data = manifest.data
+    if manifest.evaluation.choices and (data.own or manifest.model.factory):
+        allowed = "nothing with data.own or model.factory; score an export with `geo-diloco evaluate`"
+        yield "evaluation.choices", list(manifest.evaluation.choices), allowed
     if data.leased_shares and not founded:
         yield "data.leased_shares", data.leased_shares, "nothing: `start` writes it"
     if manifest.sync.lockstep and (data.chat or data.mix):

@@ -113,6 +113,13 @@ class Encoder:
             return tokens.astype(np.uint8).tobytes().decode("utf-8", "replace")
         return str(self._tokenizer.decode(tokens.tolist(), clean_up_tokenization_spaces=False))
 
+    def count_bytes(self, tokens: NDArray[Any]) -> int:
+        """Return the size of the tokens' text in UTF-8. Special tokens have none."""
+        if self._tokenizer is None:
+            return len(tokens)
+        text = self._tokenizer.decode(tokens.tolist(), skip_special_tokens=True, clean_up_tokenization_spaces=False)
+        return len(text.encode())
+
     def sequences(self, tokens: NDArray[Any], length: int, *, from_end: bool = False) -> NDArray[Any]:
         """Cut the result of `encode` into sequences, like `windows`."""
         if self.bos is None:

@@ -497,6 +497,10 @@ class EvalSpec:
     """The servers keep a snapshot at every multiple of this many merged tokens. 0 keeps none."""
     keep_at: int = field(default=0, metadata=OPTIONAL, repr=False)
     """They also keep one once this many tokens are merged, or at once if an amendment names a past count."""
+    choices: tuple[str, ...] = field(default=(), metadata=OPTIONAL, repr=False)
+    """Files of multiple-choice questions, which are scored as the run trains. `start` makes them assets."""
+    questions: int = field(default=1000, metadata=OPTIONAL, repr=False)
+    """The most questions that are scored of each file. A larger file gives a fixed random sample."""
 
 
 @dataclass(frozen=True, kw_only=True)

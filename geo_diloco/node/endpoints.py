@@ -164,7 +164,7 @@ class Endpoints:
         """Losses measured after the chain ended."""
         earlier = saved_history(ctx.run_dir)
         self.history = RunHistory(earlier, ctx.log, lambda: self._node.links.names.current(), self._syncers_status)
-        self.evaluation = EvaluationResults(AnswerKeeper(ctx, earlier.answers))
+        self.evaluation = EvaluationResults(AnswerKeeper(ctx, earlier.answers, self.history.add_scores))
         self.credit = CreditService(ctx, lambda: self._node.core.ledger)
         self._epoch_tokens = read_summary(ctx.run_dir.assets).epoch_tokens
         self._heldout_at: dict[int, float] = {}
@@ -286,7 +286,7 @@ class Endpoints:
         return self._server.counters.blob_in + self._server.counters.blob_out
 
     async def save_history(self) -> None:
-        """Keep the curves and the model's answers through a crash. The chain has neither."""
+        """Keep the curves, the scores and the model's answers through a crash. The chain has none of them."""
         answers = self.evaluation.answers.answers
         history = RunStatus(seq=self._node.core.ledger.seq, answers=answers, **self.history.fields())
         path = self._ctx.run_dir.root / HISTORY_FILE
@@ -321,7 +321,7 @@ class Endpoints:
             heldout_at=self._heldout_at,
             heldout_measured_by=newest_evaluators(ctx.run_dir, status.heldout),
             heldout_sources=self.evaluation.by_source,
-            metrics=self.evaluation.metrics,
+            metrics=self.history.newest_scores | self.evaluation.metrics,
             is_language_model=ctx.manifest.model.factory is None,
             has_adapter=ctx.manifest.model.lora is not None,
             is_founder=ctx.identity.peer_id == ctx.manifest.founder,

@@ -88,6 +88,8 @@ def check_request(request: RunRequest) -> None:
     _tokens_of(request)
     has_data = request.data or request.own_data or request.epochs or request.tokens or request.sequence_length
     has_settings = request.device or request.schedule
+    if request.choices and (request.own_data or not request.needs_recipe):
+        raise ConfigError("--choices needs a run on a corpus; add --data, or score an export with `evaluate`")
     if request.factory and not request.script and (has_data or request.describes_fleet or has_settings):
         raise ConfigError(
             "--factory: your script has the data and device; of the other flags, only --learning-rate applies"
@@ -116,6 +118,11 @@ def plan_run(
     else:
         plan = RunPlan(manifest=config.manifest_from_toml(config.manifest_template()), to_toml=template_text)
     manifest = replace(plan.manifest, name=distinct_name(_name_of(plan.manifest, earlier)))
+    files = request.choices or (earlier.evaluation.choices if earlier is not None else ())
+    if files and plan.recipe is not None and not manifest.data.own:
+        from geo_diloco.planning.recipes.questions import with_questions
+
+        manifest = replace(manifest, evaluation=with_questions(manifest.evaluation, files, plan.recipe, note))
     about = AboutSpec() if request.public and request.needs_recipe else None
     if earlier is not None and (told := earlier.about) is not None:
         about = AboutSpec(owner=told.owner, link=told.link, license=told.license)

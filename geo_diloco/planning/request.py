@@ -124,6 +124,9 @@ class RunRequest:
     test_data: str | None = field(
         default=None, metadata=_help("Rows to measure the model on. [default: 5 to 10% of the data]", "FILE")
     )
+    choices: list[str] | None = field(
+        default=None, metadata=_help("Multiple-choice questions to score as the run trains. Repeatable.", "FILE")
+    )
     tokens: str | None = field(
         default=None, metadata=_help("Exact tokens to train, by all learners together, such as 100B.", "COUNT")
     )

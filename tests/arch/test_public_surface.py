@@ -55,8 +55,8 @@ COMMANDS: dict[str, list[str]] = {
     "chat": ["--compare", "--device", "--max-tokens", "--system"],
     "evaluate": [
         *("--answer", "--answer-field", "--answer-if", "--best", "--compare", "--device", "--each", "--encoding"),
-        *("--ignore-field", "--json", "--keep-rows", "--max-tokens", "--messages-field", "--predictions"),
-        *("--prompt", "--prompt-field", "--special-tokens", "--system", "--text", "--token-dtype"),
+        *("--ignore-field", "--json", "--keep-rows", "--likelihood", "--max-tokens", "--messages-field"),
+        *("--predictions", "--prompt", "--prompt-field", "--special-tokens", "--system", "--text", "--token-dtype"),
     ],
     "dashboard": ["--allow-host", "--contact", "--listen"],
     "demo": [
@@ -79,6 +79,7 @@ COMMANDS: dict[str, list[str]] = {
         "--answer-if",
         "--best",
         "--chat-template",
+        "--choices",
         "--data",
         "--device",
         "--each",
@@ -188,7 +189,7 @@ COMMANDS: dict[str, list[str]] = {
     "snapshots": ["--delete", "--json", "--keep", "--key", "--yes"],
     "rollback": ["--cancel", "--key", "--snapshot", "--yes"],
     "restore": ["--force", "--json", "--key", "--run-dir", "--use-revoked"],
-    "tensorboard": ["--contact", "--logdir"],
+    "tensorboard": ["--contact", "--logdir", "--wandb"],
     "replay": ["--json"],
     "relay": ["--json", "--port"],
     "group": [],
@@ -212,7 +213,7 @@ COMMANDS["finetune"] = sorted(
     }.union(["--max-memory", "--dtype", "--micro-batch", "--resource-check"])
     .union(["--activation-checkpointing", "--quantize-base", "--compile"])
     .difference(["--model", "--data", "--force", "--from", "--factory", "--own-data", "--gpus", "--tokens"])
-    .difference(["--schedule", "--snapshot", "--public", "--size", "--tokenizer"])
+    .difference(["--schedule", "--snapshot", "--public", "--size", "--tokenizer", "--choices"])
     .difference(["--script", "--labels", "--maximize", "--minimize"])
 )
 GROUP = {

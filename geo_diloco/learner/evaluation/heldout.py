@@ -208,10 +208,17 @@ class Evaluator:
         """Return the mean loss over a mixture's sources, each weighted by its share of the labels in training."""
         losses = [heldout_loss(model, self._until_stopped([each], before_pass), self._hits) for each in batches]
         self.by_source = tuple(loss if math.isfinite(loss) else None for loss in losses)
-        weights = [share * _label_density(each) for share, each in zip(self._weights, batches, strict=True)]
-        if not any(weights):  # only sources that are left out have held-out data
-            weights = [_label_density(each) for each in batches]
+        weights = self.weights()
         return sum(weight * loss for weight, loss in zip(weights, losses, strict=True) if weight) / sum(weights)
+
+    def weights(self) -> list[float]:
+        """Return how much the mean loss of each of the `batches` counts."""
+        batches = self.batches()
+        if not self._weights:
+            return [_num_labels(each) for each in batches]
+        weights = [share * _label_density(each) for share, each in zip(self._weights, batches, strict=True)]
+        # It may be that only sources that are left out have held-out data.
+        return weights if any(weights) else [_label_density(each) for each in batches]
 
     def sample(self, model: nn.Module) -> float | None:
         """Like `measure`, on a small fixed part of the held-out sequences."""

@@ -150,6 +150,8 @@ class RequestedEvaluation:
         with self._learner._measuring():
             loss = self._measure(request)
             self._send_details(request, deadline, has_loss=loss is not None)
+            if loss is not None:
+                self._send_sample(partial(self._scores, request, loss, deadline), "the model can't be scored")
             if is_first:
                 self._send_loss(request, loss, began)
                 self._first_answers = self._send_answers(request, deadline)
@@ -165,6 +167,19 @@ class RequestedEvaluation:
         if has_loss:
             self._send_sample(lambda: self._sampler.details(self._learner.model, request.commits, deadline))
 
+    def _scores(self, request: EvaluationRequest, loss: float, deadline: float) -> dict[str, Any] | None:
+        """Return the fields of `MeasuredScores`, if the run has any."""
+
+        def before_pass() -> None:
+            if not request.is_final:
+                self._yield_to_closing()
+            if time.monotonic() > deadline:
+                raise TimeoutError(f"this machine needs more than {ANSWERS_S:.0f} s for the run's questions")
+
+        scorer = self._sampler.scorer
+        values = scorer.bits_per_byte(loss) | scorer.accuracies(self._learner.model, before_pass)
+        return {"scored_commit": request.commits, "values": values} if values else None
+
     def _send_answers(self, request: EvaluationRequest, deadline: float) -> dict[str, Any] | None:
         if not has_report(self._peer.manifest):
             return None
@@ -174,7 +189,9 @@ class RequestedEvaluation:
         self._port.note("evaluation", f"measured the held-out loss at commit {request.commits} for the syncer")
         self._port.send(RequestEvaluated(request.seq, loss, _ms_since(began)))
 
-    def _send_sample(self, gather: Callable[[], dict[str, Any] | None]) -> dict[str, Any] | None:
+    def _send_sample(
+        self, gather: Callable[[], dict[str, Any] | None], problem: str = "the report's prompts can't be answered"
+    ) -> dict[str, Any] | None:
         try:
             with self._passes.precision():
                 fields = gather()
@@ -183,7 +200,7 @@ class RequestedEvaluation:
         except (StepInterrupted, RankError):
             raise
         except Exception as error:  # the model's code may raise anything, and the loss is still wanted
-            self._learner.warn("evaluation", f"the report's prompts can't be answered: {one_line(error)}")
+            self._learner.warn("evaluation", f"{problem}: {one_line(error)}")
             return None
         return fields
 

@@ -25,6 +25,7 @@ from geo_diloco.learner.evaluation.rows import (
     HeldoutRows,
     answer_splitter,
 )
+from geo_diloco.learner.evaluation.scores import RunScorer
 from geo_diloco.manifest import RunManifest
 from geo_diloco.models.conversation import greedy_options
 from geo_diloco.models.modes import evaluation_mode
@@ -67,6 +68,7 @@ class ReportSampler:
         self._assets = assets
         self._evaluator = evaluator
         self._rows: HeldoutRows | None = None
+        self.scorer = RunScorer(manifest, assets, evaluator)
 
     @property
     def rows(self) -> HeldoutRows:

@@ -1,6 +1,7 @@
 """Select what the public may know about a run.
 
-Only numbers and chosen names are taken from the status. Its sentences can hold addresses, paths and host names.
+Only numbers, chosen names and the model's trusted answers are taken from the status. Its sentences can hold addresses,
+paths and host names.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ import math
 from dataclasses import dataclass
 from typing import Literal
 
+from geo_diloco.common.observability import printable
 from geo_diloco.manifest import AboutSpec
 from geo_diloco.monitoring.outlook import share_done, time_left
 from geo_diloco.monitoring.problems import find_problems
@@ -17,6 +19,7 @@ from geo_diloco.runtime.wire.status import PersonInfo, RunStatus
 
 TRAINING_SHOWN = 24
 CURVE_POINTS_MAX = 200
+ANSWER_CHARACTERS_MAX = 500
 
 PublicState = Literal["training", "waiting", "paused", "finished"]
 """A run waits if it has too few learners, and is paused if it merges nothing for another reason."""
@@ -75,6 +78,9 @@ class PublicSummary:
     loss_name: str
     curve: list[tuple[int, float]]
     """Merged tokens, and the loss at that point."""
+    scores: dict[str, float]
+    answers: list[tuple[str, str]]
+    """The manifest's prompts, each with the model's answer."""
     machines_training: int
     people_training: int
     training: list[PublicPerson]
@@ -124,6 +130,8 @@ def summarize(
         tokens_per_s=_whole(status.activity.tokens_per_s) if state == "training" else 0,
         loss_name="Held-out loss" if reported is None else reported.selected,
         curve=_curve([(row.tokens, row.loss) for row in (status if reported is None else reported).curve]),
+        scores={name: value for _, row in status.scores[-1:] for name, value in row.items() if math.isfinite(value)},
+        answers=_answers(status),
         machines_training=sum(each.machines for each in training),
         people_training=len(training),
         training=training[:TRAINING_SHOWN],
@@ -170,6 +178,13 @@ def _training(status: RunStatus) -> list[PublicPerson]:
                 tokens_per_s=so_far.tokens_per_s + _whole(learner.tokens_per_s),
             )
     return sorted(people.values(), key=lambda each: -each.tokens_per_s)
+
+
+def _answers(status: RunStatus) -> list[tuple[str, str]]:
+    """Anybody may be asked to measure in a young run, and could send any text."""
+    texts = next((each.texts for each in reversed(status.answers) if each.is_trusted), [])
+    shown = ["\n".join(map(printable, each[:ANSWER_CHARACTERS_MAX].expandtabs(4).splitlines())) for each in texts]
+    return list(zip(status.prompts, shown, strict=False))
 
 
 def _leader(person: PersonInfo) -> PublicPerson:

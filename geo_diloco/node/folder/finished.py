@@ -45,8 +45,10 @@ LATE_FILE = "heldout.json"
 SETBACKS_FILE = "setbacks.json"
 HISTORY_FILE = "history.json"
 OPEN_PAGE_FILE = "page-is-open"
-_MEASURED = ("heldout_sources", "metrics", "prompts", "answers", "training", "sites", "changes", "names", "machines")
+_MEASURED = ("heldout_sources", "names", "machines")
 """The status fields that are not in the chain, and so come from the peer's last saved status."""
+_HISTORIES = ("scores", "answers", "training", "sites", "changes")
+"""These are saved while the peer runs too."""
 
 
 def folders_of(run: RunId) -> list[RunDir]:
@@ -128,6 +130,7 @@ def _folder_status(run: RunId, folder: RunDir) -> RunStatus | None:
     heldout = [*ledger.heldout, *sorted(row for row in late.items() if row[0] > measured)]
     ages = {each.seq: each.age_s for each in last.timeline}
     sites = {each.peer for each in last.learners if each.heldout is not None}
+    history = saved_history(folder)
     status = RunStatus(
         run=run,
         name=manifest.name,
@@ -149,6 +152,9 @@ def _folder_status(run: RunId, folder: RunDir) -> RunStatus | None:
         schedule=schedule_info(rules_at(manifest.rules(), whole.amended, whole.plan)) if whole else last.schedule,
         rules=rule_infos(rules_at(manifest.rules(), whole.amended, whole.plan), whole.amended) if whole else last.rules,
         **{name: getattr(last, name) for name in _MEASURED},
+        **{name: getattr(history, name) for name in _HISTORIES},
+        metrics=history.scores[-1][1] if history.scores else last.metrics,
+        prompts=list(manifest.evaluation.prompts) if history.answers else [],
         setbacks=saved_setbacks(folder),
         samples=read_samples(folder) or last.samples,
         is_language_model=manifest.model.factory is None,

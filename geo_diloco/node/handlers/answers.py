@@ -1,23 +1,33 @@
-"""Generate answers on the evaluation model: to the manifest's prompts, and for a fine-tune's report."""
+"""Run the evaluation model beside its loss: for its scores, the manifest's prompts, and a fine-tune's report."""
 
 from __future__ import annotations
 
 import os
 import threading
-from collections.abc import Iterator, Mapping, Sequence
+import time
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
 from geo_diloco.common.observability import one_line
+from geo_diloco.data.multiple_choice import question_assets
 from geo_diloco.learner.evaluation.samples import generate_answers, has_report
+from geo_diloco.learner.evaluation.scores import score_names
 from geo_diloco.manifest import PeerId
 from geo_diloco.node.context import NodeContext
 from geo_diloco.node.folder.corpus_summary import read_summary
 from geo_diloco.node.folder.samples import read_samples, write_samples
 from geo_diloco.node.handlers.evaluation_model import EvaluationModel, ForwardInterrupted
-from geo_diloco.node.handlers.learner_samples import SentSamples, median_answers, median_details, median_score
+from geo_diloco.node.handlers.learner_samples import (
+    SentSamples,
+    median_answers,
+    median_details,
+    median_score,
+    median_values,
+)
 from geo_diloco.protocol.messages import EvaluationRequest, LearnerLoss
+from geo_diloco.protocol.syncer.delegation import PERIOD_FACTOR
 from geo_diloco.runtime.storage.archive import SnapshotArchive, lowest_loss
 from geo_diloco.runtime.wire.samples import ExactScore, Sample, SampledAnswers, SamplesInfo
 from geo_diloco.runtime.wire.status import AnswersInfo
@@ -29,8 +39,16 @@ ANSWERS_KEPT = 4
 class AnswerKeeper:
     """Holds the answers for the status. Its methods with a model block, and most need it loaded and locked."""
 
-    def __init__(self, ctx: NodeContext, earlier: list[AnswersInfo]) -> None:
+    def __init__(
+        self,
+        ctx: NodeContext,
+        earlier: list[AnswersInfo],
+        add_scores: Callable[[int, dict[str, float]], None] = lambda commit, values: None,
+    ) -> None:
         self._ctx = ctx
+        self._add_scores = add_scores
+        self._scored_commit: int | None = None
+        self._next_scores_at = 0.0
         self.answers = earlier[-ANSWERS_KEPT:]
         self.samples = read_samples(ctx.run_dir)
         self._changing = threading.RLock()
@@ -43,6 +61,47 @@ class AnswerKeeper:
         self._unchecked_scores: dict[int, Mapping[PeerId, ExactScore]] = {}
         """By commit: learners' scores that wait until this peer has read the held-out rows."""
 
+    def lacks_accuracies(self, commit: int) -> bool:
+        return bool(question_assets(self._ctx.manifest)) and commit != self._scored_commit
+
+    def measure_scores(
+        self, model: EvaluationModel, commit: int, loss: float | None, before_pass: Callable[[], None] | None = None
+    ) -> None:
+        """Score the model whose `loss` was just measured.
+
+        A periodic measurement has `before_pass`. Its questions get the same share of time as on a learner.
+        """
+        scorer = model.sampler.scorer
+        values: dict[str, float] = {}
+
+        def ask(module: Any) -> float | None:
+            values.update(scorer.accuracies(module, before_pass or (lambda: None)))
+            return loss
+
+        if loss is None or (time.monotonic() < self._next_scores_at and before_pass is not None):
+            return
+        with self._reporting_failure("the model can't be scored"):
+            values.update(scorer.bits_per_byte(loss))
+            if question_assets(self._ctx.manifest):
+                clock = time.thread_time if model.device.type == "cpu" else time.monotonic  # it has a low priority
+                began = clock()
+                model.loss(ask)
+                self._next_scores_at = time.monotonic() + PERIOD_FACTOR * (clock() - began)
+            self._keep_scores(commit, values)
+
+    def measure_final_scores(self, model: EvaluationModel, commit: int) -> None:
+        """The last commit may have been measured while the questions were not due, or by an earlier syncer."""
+        with self._reporting_failure("the final model can't be scored"):
+            self.measure_scores(model, commit, model.loss(model.evaluator.measure))
+
+    def _keep_scores(self, commit: int, values: dict[str, float]) -> None:
+        if values:
+            self._scored_commit = commit
+            self._add_scores(commit, values)
+        if values and question_assets(self._ctx.manifest):
+            named = ", ".join(f"{name} {value:.4g}" for name, value in values.items())
+            self._ctx.log.note("evaluation", f"scores at commit {commit}: {named}")
+
     def lacks_prompt_answers(self, commit: int) -> bool:
         return bool(self._ctx.manifest.evaluation.prompts) and all(each.commits != commit for each in self.answers)
 
@@ -50,11 +109,12 @@ class AnswerKeeper:
         ctx = self._ctx
         if model.can_run and self.lacks_prompt_answers(commit):
             with self._reporting_failure("the prompts can't be answered"):
-                self.keep_prompt_answers(commit, generate_answers(model.module, ctx.manifest, ctx.run_dir.assets))
+                texts = generate_answers(model.module, ctx.manifest, ctx.run_dir.assets)
+                self.keep_prompt_answers(commit, texts, is_trusted=True)
 
-    def keep_prompt_answers(self, commit: int, texts: list[str]) -> None:
+    def keep_prompt_answers(self, commit: int, texts: list[str], *, is_trusted: bool) -> None:
         if self.lacks_prompt_answers(commit) and len(texts) == len(self._ctx.manifest.evaluation.prompts):
-            first, *later = [*self.answers, AnswersInfo(commits=commit, texts=texts)]
+            first, *later = [*self.answers, AnswersInfo(commits=commit, texts=texts, is_trusted=is_trusted)]
             self.answers = [first, *later[1 - ANSWERS_KEPT :]]
 
     def lacks_sample(self, commit: int) -> bool:
@@ -135,8 +195,11 @@ class AnswerKeeper:
     def expect_samples(self, request: EvaluationRequest) -> None:
         self._sent = SentSamples(request)
 
-    def conclude(self, result: LearnerLoss) -> Sequence[float | None]:
-        """Keep the median of what came with the learners' loss, and return the loss of each source of a mixture."""
+    def conclude(self, result: LearnerLoss, with_record: Collection[PeerId] = ()) -> Sequence[float | None]:
+        """Keep the median of what came with the learners' loss, and return the loss of each source of a mixture.
+
+        If some learners `with_record` have answered the manifest's prompts, only their answers count.
+        """
         if self._sent is None or self._sent.request.seq != result.seq:
             return ()
         sent = self._sent.of(result.peers)
@@ -152,10 +215,14 @@ class AnswerKeeper:
         if self.lacks_sample(0):
             self._keep_median(sent.before)
         self._keep_median(sent.after)
+        named = [sent.named.get(peer) for peer in result.peers]
+        self._keep_scores(commit, median_values(named, score_names(self._ctx.manifest)))
         if not sent.details:
             return ()
         details = median_details(list(sent.details.values()))
-        self.keep_prompt_answers(commit, details.texts)
+        trusted = [each for peer, each in sent.details.items() if peer in with_record]
+        texts = median_details(trusted).texts if trusted else details.texts
+        self.keep_prompt_answers(commit, texts, is_trusted=bool(trusted))
         return details.by_source
 
     def _keep_median(self, answers: Mapping[PeerId, SampledAnswers]) -> None:

@@ -153,7 +153,7 @@ class EvaluationHandler:
             Evaluate: evaluate,
             Audit: lambda order: self._audits.start(driver, order, is_measuring=not self._idle.is_set()),
             HoldWeights: lambda effect: self._await_learners(driver, effect.request),
-            KeepLearnerLoss: lambda effect: self._keep_learner_loss(effect.result),
+            KeepLearnerLoss: lambda effect: self._keep_learner_loss(effect.result, driver.core.ledger),
         }
 
     def _set_slow(self, driver: Driver, is_slow: bool) -> None:
@@ -168,13 +168,15 @@ class EvaluationHandler:
         self._answers.expect_samples(request)
         driver.start(self._model.run(self._answers.describe_rows, self._model), name="held-out rows")
 
-    def _keep_learner_loss(self, result: LearnerLoss) -> None:
+    def _keep_learner_loss(self, result: LearnerLoss, ledger: Ledger) -> None:
         record_evaluators(self._ctx.run_dir, result, self._ctx.log)
         if not self._idle.is_set():
             self._model.interrupt.set()
         if result.seq >= self._rollback:
             self.has_diverged = result.loss is None
-        self._report_sources(self._answers.conclude(result))
+        standings = filter(None, map(ledger.standings.get, result.peers))
+        with_record = [each.peer for each in standings if each.has_record and each.state == "accepted"]
+        self._report_sources(self._answers.conclude(result, with_record))
         self._archive.release_weights(result.loss)
 
     async def follow_accelerators(self, driver: Driver) -> None:
@@ -330,7 +332,8 @@ class EvaluationHandler:
         model = self._model
         commit = driver.core.ledger.num_commits
         needs_sample = not self._is_too_large and self._answers.can_add_sample(commit)
-        lacks_answers = needs_sample or self._answers.lacks_prompt_answers(commit)
+        needs_scores = not self._is_too_large and self._answers.lacks_accuracies(commit)
+        lacks_answers = needs_sample or needs_scores or self._answers.lacks_prompt_answers(commit)
         if lacks_answers and not model.is_left_to_learners:
             await self._idle.wait()
             await driver.wait_until(lambda: driver.core.state_ledger() is not None)
@@ -339,6 +342,8 @@ class EvaluationHandler:
             with suppress(ForwardInterrupted, OSError):
                 async with model.lock:
                     await model.run(model.load, thetas)
+                    if needs_scores and self._answers.lacks_accuracies(commit):
+                        await model.run(self._answers.measure_final_scores, model, commit)
                     await model.run(self._answers.answer_prompts, model, commit)
                     if needs_sample and self._answers.keeps_base and _lacks_first_loss(driver.core.ledger):
                         await model.run(self._answers.measure_base, model)
@@ -366,6 +371,9 @@ class EvaluationHandler:
                 await self._audits.done.wait()
                 await model.run(model.load, thetas)
                 loss = await model.run(self._measure_and_archive, commit, urgent, urgent=urgent)
+                if seq is not None:  # if the questions take too long, the watchdog has learners asked
+                    before_pass = None if urgent else self._audits.run_queued
+                    await model.run(self._answers.measure_scores, model, commit, loss, before_pass, urgent=urgent)
                 if seq is not None and self._watchdog is not None:
                     self._watchdog.cancel()  # learners could not answer the prompts
                 if seq is not None and not self._answers.has_rows:  # it may have to leave right after the end

@@ -11,9 +11,10 @@ from functools import partial
 from statistics import median_high, median_low
 
 from geo_diloco.common.general_prompts import GENERAL_QUESTIONS, answered_rightly
+from geo_diloco.learner.evaluation.scores import BITS_PER_BYTE
 from geo_diloco.manifest import PeerId
 from geo_diloco.protocol.messages import EvaluationRequest
-from geo_diloco.runtime.wire.samples import ExactScore, MeasuredDetails, Sample, SampledAnswers, recites
+from geo_diloco.runtime.wire.samples import ExactScore, MeasuredDetails, MeasuredScores, Sample, SampledAnswers, recites
 
 
 @dataclass
@@ -25,6 +26,7 @@ class SentSamples:
     details: dict[PeerId, MeasuredDetails] = field(default_factory=dict)
     before: dict[PeerId, SampledAnswers] = field(default_factory=dict)
     after: dict[PeerId, SampledAnswers] = field(default_factory=dict)
+    named: dict[PeerId, MeasuredScores] = field(default_factory=dict)
 
     def add(self, peer: PeerId, sample: Sample) -> bool:
         """Return whether the sample belongs to the request. Answers from before the training belong to any."""
@@ -33,6 +35,8 @@ class SentSamples:
                 self.scores[peer] = sample
             case MeasuredDetails() if sample.at_commit == self.request.commits:
                 self.details[peer] = sample
+            case MeasuredScores() if sample.scored_commit == self.request.commits:
+                self.named[peer] = sample
             case SampledAnswers() if sample.commits == 0:
                 self.before[peer] = sample
             case SampledAnswers() if sample.commits == self.request.commits:
@@ -48,7 +52,12 @@ class SentSamples:
             return {peer: samples[peer] for peer in peers if peer in samples}
 
         return SentSamples(
-            self.request, chosen(self.scores), chosen(self.details), chosen(self.before), chosen(self.after)
+            self.request,
+            chosen(self.scores),
+            chosen(self.details),
+            chosen(self.before),
+            chosen(self.after),
+            chosen(self.named),
         )
 
 
@@ -58,6 +67,18 @@ def median_score(scores: Sequence[ExactScore]) -> ExactScore:
     median = median_low if first.commit else median_high
     counts = {name: median(getattr(each, name) for each in scores) for name in ("right", "calls", "right_calls")}
     return first.model_copy(update=counts)
+
+
+def median_values(sent: Sequence[MeasuredScores | None], names: Sequence[str]) -> dict[str, float]:
+    """Return those of the run's scores that at least half of the learners have sent."""
+    medians = {}
+    for name in names:
+        values = [None if each is None else each.values.get(name) for each in sent]
+        is_share = name != BITS_PER_BYTE
+        value = _median_of_known(values, median_low if is_share else median_high)
+        if value is not None and not (is_share and value > 1):
+            medians[name] = value
+    return medians
 
 
 def median_details(sent: Sequence[MeasuredDetails]) -> MeasuredDetails:

@@ -423,6 +423,7 @@ class ListeningNode(Node):
             await self._endpoints.credit.copy_from_syncer(self.transfers.session, self._syncer_connection)
         await self._endpoints.credit.save()
         await self._evaluation.finish(self.driver, self._endpoints.late_heldout)
+        await self._endpoints.save_history()
         self._log_report()
         await self.kept.settle()
         self.finished.set()

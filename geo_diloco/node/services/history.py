@@ -21,6 +21,7 @@ from geo_diloco.protocol.status import PeerStatus
 from geo_diloco.runtime.driver import Driver
 from geo_diloco.runtime.wire.status import ChangeInfo, LearnerInfo, RunStatus, SiteCurve, SiteRow, learner_infos
 
+SCORE_ROWS_MAX = 128
 SAMPLE_S = 2.0
 COPY_EVERY_SAMPLES = 30
 SAVE_EVERY_SAMPLES = 5
@@ -54,6 +55,7 @@ class RunHistory:
         self._syncers_status = syncers_status
         self._training: list[tuple[int, float, float]] = []
         self._sites: dict[str, SiteCurve] = {}
+        self._scores: list[tuple[int, dict[str, float]]] = []
         self._changes: dict[int, ChangeInfo] = {}
         self._first_seq: int | None = None
         """Changes up to this entry were made before this process began, and are not logged."""
@@ -62,7 +64,16 @@ class RunHistory:
     def fields(self) -> dict[str, Any]:
         """Return this history's part of `RunStatus`."""
         changes = [self._changes[seq] for seq in sorted(self._changes)]
-        return {"training": list(self._training), "sites": list(self._sites.values()), "changes": changes}
+        sites = list(self._sites.values())
+        return {"training": list(self._training), "sites": sites, "changes": changes, "scores": self._scores}
+
+    @property
+    def newest_scores(self) -> dict[str, float]:
+        return self._scores[-1][1] if self._scores else {}
+
+    def add_scores(self, commit: int, values: dict[str, float]) -> None:
+        """Any thread may call this."""
+        self._scores = _with_row(self._scores, (commit, values), SCORE_ROWS_MAX)
 
     async def run(self, driver: Driver, save: Callable[[], Awaitable[None]]) -> None:
         core = driver.core
@@ -87,6 +98,8 @@ class RunHistory:
         """Take over the history in a status. A stored one may lack some of it."""
         if status.training:
             self._training = status.training[-ROWS_MAX:]
+        if status.scores:
+            self._scores = status.scores[-SCORE_ROWS_MAX:]
         if sites := status.sites[:SITES_MAX]:
             self._sites = {each.peer: each.model_copy(update={"rows": each.rows[-SITE_ROWS_MAX:]}) for each in sites}
         self._keep_changes(status.changes[-CHANGES_MAX:])

@@ -26,6 +26,7 @@ from geo_diloco.config import (
     load_manifest,
     manifest_from_bytes,
 )
+from geo_diloco.data.multiple_choice import store_questions
 from geo_diloco.errors import BlobError, ConfigError, DigestMismatch, LayoutError, RunDirError
 from geo_diloco.learner.evaluation.cost import is_large
 from geo_diloco.manifest import (
@@ -167,6 +168,7 @@ def _complete_manifest(
     store, in_files = AssetStore.create(run_dir.assets), False
     runs_model = True
     with contextlib.closing(stderr_log(run_dir.log, level=config.log_level, keep_history=keeps_history(config))) as log:
+        manifest = store_questions(manifest, store.root, partial(log.note, "evaluation"))
         if manifest.model.factory is None:  # its size is known without loading weights
             resolved = resolve_manifest(manifest)
             layout = run_layout(resolved)

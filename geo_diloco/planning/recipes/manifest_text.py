@@ -67,7 +67,7 @@ def manifest_text(manifest: RunManifest, heading: str, epoch_tokens: int) -> str
         "\n[evaluation]",
         _line("every_seconds", manifest.evaluation.every_seconds, "how often the held-out loss is measured"),
         _line("sequences", manifest.evaluation.sequences),
-        *_changed_lines(manifest.evaluation, "keep_every", "prompts"),
+        *_changed_lines(manifest.evaluation, "keep_every", "prompts", "choices", "questions"),
         '# prompts = ["Who are you?"]  # the dashboard shows how the answers change',
         *(("\n[election]", *election) if election else ()),
         *(_adaptive_lines(manifest.adaptive) if manifest.adaptive else ()),

@@ -583,7 +583,7 @@ def _with_settings_of(earlier: RunManifest, manifest: RunManifest, wishes: Recip
         sync=earlier.sync,
         outer=earlier.outer,
         election=earlier.election,
-        evaluation=replace(earlier.evaluation, keep_at=0),
+        evaluation=replace(earlier.evaluation, keep_at=0, choices=()),
     )
 
 

@@ -65,7 +65,14 @@ class MeasuredDetails(_SampleModel):
     by_source: list[float | None]
 
 
-Sample = SampledAnswers | ExactScore | MeasuredDetails
+class MeasuredScores(_SampleModel):
+    """The bits per byte at one commit, and the accuracies on the owner's multiple-choice questions."""
+
+    scored_commit: int
+    values: Annotated[dict[_ShortText, Annotated[float, Field(ge=0, le=1e9)]], Field(max_length=SCORES_MAX)]
+
+
+Sample = SampledAnswers | ExactScore | MeasuredDetails | MeasuredScores
 
 
 class LearnerSample(RootModel[Sample]):

@@ -54,6 +54,8 @@ HeadRow = Annotated[tuple[int, int, int, str], Strict(False), _AS_LIST]
 """Lineage, term, seq, digest."""
 TrainingRow = Annotated[tuple[int, float, float], Strict(False), _AS_LIST]
 """Merged tokens, the learners' mean training loss, learning rate."""
+ScoreRow = Annotated[tuple[int, dict[str, float]], Strict(False), _AS_LIST]
+"""Commits, and that model's scores by name."""
 RateRow = Annotated[tuple[float, float], Strict(False), _AS_LIST]
 """Age in seconds, merged tokens per second since the previous row."""
 
@@ -473,6 +475,7 @@ class AnswersInfo(_StatusModel):
 
     commits: int = 0
     texts: list[str] = []
+    is_trusted: bool = False  # a server has generated them, or learners with a record
 
 
 class ReportedInfo(_StatusModel):
@@ -505,7 +508,8 @@ class RunStatus(_StatusModel):
     heldout: list[_JsonLossRow] = []
     heldout_measured_by: list[str] = []  # the learners that measured the newest loss for a slow syncer, if known
     heldout_sources: list[SourceLoss] = []  # measured by this peer
-    metrics: dict[str, float] = {}  # the model's own named measures, as this peer last took them
+    metrics: dict[str, float] = {}  # the newest `scores`, or the model's own named measures
+    scores: list[ScoreRow] = []  # bits per byte, and accuracies on the owner's multiple-choice questions
     is_language_model: bool = True  # otherwise "tokens" are samples, and losses are not per token
     is_script_run: bool = False
     has_adapter: bool = False  # a LoRA run

@@ -43,7 +43,14 @@ from geo_diloco.monitoring.outlook import sequences_amended_at, setback_lines
 from geo_diloco.monitoring.problems import REMEDIES, unchanged_problem
 from geo_diloco.monitoring.report import report_of
 from geo_diloco.node.folder.evaluators import read_evaluators
-from geo_diloco.node.folder.finished import ended_status, folders_of, last_status, newest_folders, recorded_run_end
+from geo_diloco.node.folder.finished import (
+    ended_status,
+    folders_of,
+    last_status,
+    newest_folders,
+    recorded_run_end,
+    saved_history,
+)
 from geo_diloco.node.folder.prompting import read_prompting
 from geo_diloco.node.folder.registry import known_folders, record_export
 from geo_diloco.node.folder.rundir import RunDir, read_manifest, serving_folder
@@ -377,6 +384,8 @@ def _results(weights: StoredWeights, manifest: RunManifest) -> dict[str, Any]:
     if losses and (learners := read_evaluators(weights.folder).get(losses[-1][1])):
         found["heldout_commit"], found["heldout_loss"] = losses[-1]
         found["heldout_measured_by"] = learners
+    if scores := dict(saved_history(weights.folder).scores):
+        return found | ({"metrics": scores[weights.commit]} if weights.commit in scores else {})
     return found | ({"metrics": last.metrics} if weights.is_final and _has_metrics_of(last, weights.commit) else {})
 
 

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import asdict, replace
 from typing import Any
 
+from geo_diloco.data.multiple_choice import question_assets
 from geo_diloco.errors import RunDirError
 from geo_diloco.manifest import DataSpec, RunManifest
 from geo_diloco.node.corpus_index import all_origins
@@ -26,11 +27,16 @@ _CHOSEN_AT_START = ("sync.split_above", "sync.buffers")
 def amended_manifest(folder: RunDir, note: Callable[[str], None], *, keeps_data: bool) -> RunManifest:
     """Return a run's manifest with the owner's amendments, and without the plan for its fleet.
 
+    `evaluation.choices` names the run's own copies of its questions.
+
     If the next stage `keeps_data`, raises RunDirError for a folder that does not know which files were excluded.
     """
     manifest = read_manifest(folder)
+    run = manifest.run_id()
+    choices = tuple(str((folder.assets / each).absolute()) for each in question_assets(manifest).values())
+    manifest = replace(manifest, evaluation=replace(manifest.evaluation, choices=choices)) if choices else manifest
     chain = winning_chain(read_log(folder.chain)) if folder.chain.exists() else []
-    ledger = whole_ledger(manifest.run_id(), folder, chain) if chain else None
+    ledger = whole_ledger(run, folder, chain) if chain else None
     if ledger is None:
         problem = f"{folder.root} does not have the earlier run's amendments"
         if keeps_data and _has_sources(manifest.data):

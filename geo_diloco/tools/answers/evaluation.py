@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import islice
 from typing import Any
@@ -19,10 +19,15 @@ from geo_diloco.common.scoring import (
     word_overlap,
     words,
 )
+from geo_diloco.data.multiple_choice import ChoiceQuestion
+from geo_diloco.data.tokenizer import Encoder
+from geo_diloco.data.tokenizer_files import adds_bos
 from geo_diloco.devices.accelerators import free_memory, uses_main_memory
 from geo_diloco.errors import DataError
+from geo_diloco.learner.evaluation.likelihood import Chosen, choose
 from geo_diloco.models.batches import BatchGenerator, Completion
 from geo_diloco.models.conversation import ChatModel
+from geo_diloco.models.pretrained import BYTE_VOCABULARY_MAX
 from geo_diloco.node.machine.memory import available_memory
 from geo_diloco.tools.answers.questions import Question
 
@@ -104,6 +109,33 @@ def _prepare(chat: ChatModel, question: Question, prediction: Prediction) -> lis
         prediction.expected = without_reasoning(chat.written(question.answer, question.messages, question.tools))
         prediction.is_call = bool(question.answer.get("tool_calls")) or form_of(prediction.expected) == "tool_call"
     return chat.prompt(question.messages, question.tools)
+
+
+def choose_with(chat: ChatModel, questions: Sequence[ChoiceQuestion], advance: Callable[[int], None]) -> list[Chosen]:
+    """Answer multiple-choice questions by likelihood. Raises DataError or ModelError."""
+    vocabulary = chat.model.get_input_embeddings().weight.shape[0]
+    if chat.tokenizer is None and vocabulary > BYTE_VOCABULARY_MAX:
+        raise DataError("this model has no tokenizer, so it can't read questions", remedy="give token files")
+    has_bos = chat.tokenizer is not None and adds_bos(chat.tokenizer)
+    answers = []
+    with chat.context(), chat.precision():
+        for chosen in choose(chat.model, Encoder(chat.tokenizer, vocabulary=vocabulary, bos=has_bos), questions):
+            answers.append(chosen)
+            advance(1)
+    return answers
+
+
+def choice_records(
+    questions: Sequence[ChoiceQuestion], answers: Mapping[str, Sequence[Chosen]]
+) -> Iterator[dict[str, Any]]:
+    """Yield the rows of `--predictions`. `answers` is by the name of the model."""
+    for place, question in enumerate(questions):
+        record = {"row": question.row, "prompt": question.prompt, "expected": question.choices[question.answer]}
+        for name, chosen in answers.items():
+            prefix = "" if name == "model" else f"{name}_"
+            record[f"{prefix}prediction"] = question.choices[chosen[place].likeliest]
+            record[f"{prefix}normalised_prediction"] = question.choices[chosen[place].likeliest_per_character]
+        yield record
 
 
 def _free_bytes(device: torch.device) -> int:

@@ -8,11 +8,13 @@ import torch
 
 import geo_diloco
 from geo_diloco.config import load_manifest
+from geo_diloco.data.multiple_choice import named_questions, read_questions
 from geo_diloco.data.sources import Location, discover
 from geo_diloco.errors import ConfigError
 from geo_diloco.node import amend
 from geo_diloco.tools.admin.finish import finish
 from tests.support.model_folders import save_folder
+from tests.support.multiple_choice import ROWS, write_rows
 from tests.support.small_run import command
 from tests.support.waiting import wait_until
 
@@ -33,6 +35,26 @@ def test_a_constant_rate_needs_no_end(first):
     assert (manifest.inner.schedule, manifest.stop.tokens, manifest.stop.minutes) == ("constant", 0, 0)
     assert manifest.adaptive.tokens is None
     assert manifest.rules().is_from_scratch
+
+
+def test_questions_need_a_corpus(tmp_path):
+    with pytest.raises(ConfigError, match="--choices needs a run on a corpus"):
+        command("init", tmp_path / "run.toml", "--choices", write_rows(tmp_path / "quiz.jsonl"))
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("direct_peers")
+def test_the_next_stage_scores_the_same_questions(first, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    quiz = write_rows(tmp_path / "a" / "test.jsonl", [each | {"choices": [" yes", "A. no", "no"]} for each in ROWS])
+    write_rows(tmp_path / "b" / "test.jsonl")
+    flags = "--data", "corpus.txt", "--device", "cpu"
+    command("init", "one.toml", "--model", "tiny", *flags, "--choices", "a/test.jsonl", "--choices", "b/test.jsonl")
+    with geo_diloco.found(tmp_path / "one.toml", run_dir=tmp_path / "founder"):
+        command("init", "two.toml", "--from", "founder", *flags)
+    named = named_questions(load_manifest(tmp_path / "two.toml").evaluation)
+    assert list(named) == ["a-test", "b-test"]
+    assert named["a-test"] == read_questions(quiz)
 
 
 def test_a_snapshot_needs_a_run(tmp_path):

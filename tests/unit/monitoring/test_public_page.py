@@ -5,6 +5,7 @@ import json
 import pytest
 
 from geo_diloco.cli.monitor.status_text import status_text
+from geo_diloco.common.observability import printable
 from geo_diloco.config import manifest_from_toml
 from geo_diloco.errors import ManifestError
 from geo_diloco.monitoring.public_page.render import page_files
@@ -29,6 +30,16 @@ def test_names_stay_text():
     files = page_files(summary_of(name=MARKUP))
     assert "<img" not in files["index.html"] and "{{ 7*7 }}" in files["index.html"]
     assert json.loads(files["run.json"])["leaders"][1]["name"] == MARKUP
+
+
+def test_it_shows_the_newest_scores_and_only_trusted_answers():
+    answers = [{"texts": ["old"], "is_trusted": True}, {"texts": [MARKUP], "is_trusted": True}, {"texts": ["spam"]}]
+    scores = [[0, {"quiz/acc": 0.25}], [9, {"bits_per_byte": 1.5, "quiz/acc": 0.625}]]
+    files = page_files(summary_of(prompts=["Say"], answers=answers, scores=scores))
+    assert json.loads(files["run.json"])["answers"] == [["Say", printable(MARKUP)]]
+    page = files["index.html"]
+    assert "quiz: accuracy</dt><dd>62.5%" in page and "<dd>1.500" in page and ">Say</h3>" in page
+    assert "<img" not in page and "spam" not in page
 
 
 def test_a_persons_machines_are_shown_once():

@@ -28,6 +28,7 @@ class Asked:
         self.peer._send_samples = self.events.append
         self.peer._report_sampler().answers.return_value = "answers"
         self.peer._report_sampler().details.return_value = None
+        self.peer._report_sampler().scorer = MagicMock(bits_per_byte=lambda _: {}, accuracies=lambda *_: {})
         learner = MagicMock(model=model)
         self.port = learner._answer_requests_with.return_value
         self.port.configure_mock(send=self.events.append, audit=None, evaluation_request=None)

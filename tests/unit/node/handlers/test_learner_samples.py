@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from geo_diloco.common.general_prompts import answered_rightly
-from geo_diloco.manifest import EvalSpec, ModelSpec, RunManifest
+from geo_diloco.manifest import Asset, EvalSpec, ModelSpec, RunManifest
 from geo_diloco.node.endpoints import Endpoints
 from geo_diloco.node.folder.samples import read_samples
 from geo_diloco.node.handlers.names import NameBook
@@ -14,11 +14,15 @@ from geo_diloco.numerics.fragments import Layout, TensorSpec
 from geo_diloco.protocol.messages import EvaluationRequest, LearnerLoss
 from geo_diloco.runtime.server.responses import Refusal
 from geo_diloco.runtime.transfer.context import BandwidthLimits
-from geo_diloco.runtime.wire.samples import ExactScore, MeasuredDetails, SampledAnswers
+from geo_diloco.runtime.wire.samples import ExactScore, MeasuredDetails, MeasuredScores, SampledAnswers
 from tests.support.node.contexts import node_context
 from tests.support.reports import general_answers
 
-MANIFEST = RunManifest(model=ModelSpec(pretrained="base"), evaluation=EvalSpec(prompts=("Hi",)))
+MANIFEST = RunManifest(
+    model=ModelSpec(pretrained="base"),
+    evaluation=EvalSpec(prompts=("Hi",)),
+    assets=(Asset(name="choices/quiz.jsonl", digest="0" * 64, size=1),),
+)
 LAYOUT = Layout((TensorSpec("w", (4,), "float32", 0, 0, 4, False),))
 ROWS = 100
 PEERS = ("ada", "bob", "liar")
@@ -38,6 +42,7 @@ class Syncer:
         self._endpoints = Endpoints(ctx, SimpleNamespace(bandwidth=BandwidthLimits()), None)
         self._endpoints.begin(self, "syncer")
         self.keeper = self._endpoints.evaluation.answers
+        self.history = self._endpoints.history
 
     def read_rows(self):
         rows = SimpleNamespace(scored=range(ROWS), description=lambda _: {"num_rows": ROWS, "expected": ["At ten."]})
@@ -54,9 +59,9 @@ class Syncer:
     def send(self, peer, sample):
         self._endpoints.sampled(sample, peer)
 
-    def conclude(self, peers=PEERS):
+    def conclude(self, peers=PEERS, with_record=()):
         self._asked = ()
-        return self.keeper.conclude(LearnerLoss(seq=self._request.seq, loss=1.0, peers=peers))
+        return self.keeper.conclude(LearnerLoss(seq=self._request.seq, loss=1.0, peers=peers), with_record)
 
     @property
     def stored(self):
@@ -190,3 +195,30 @@ def test_nothing_counts_from_a_learner_that_was_not_asked_or_reported_no_loss(sy
     syncer.conclude(("ada",))
     assert syncer.stored.scores == []
     assert syncer.stored.after is None
+
+
+@pytest.mark.parametrize("lie", [{"quiz/acc": 1.0, "bits_per_byte": 0.0}, {"quiz/acc_norm": 1.0, "buy this": 1.0}])
+def test_one_of_three_learners_neither_sets_a_score_nor_names_one(syncer, lie):
+    syncer.ask(5)
+    honest = {"bits_per_byte": 2.0, "quiz/acc": 0.5}
+    for peer in PEERS:
+        syncer.send(peer, MeasuredScores(scored_commit=5, values=lie if peer == "liar" else honest))
+    syncer.conclude()
+    assert syncer.history.fields()["scores"] == [(5, honest)]
+
+
+def test_a_single_learner_names_no_score_and_has_no_accuracy_above_one(syncer):
+    syncer.ask(5, ("liar",))
+    syncer.send("liar", MeasuredScores(scored_commit=5, values={"buy this": 1.0, "quiz/acc": 7.0}))
+    syncer.conclude(("liar",))
+    assert syncer.history.fields()["scores"] == []
+
+
+@pytest.mark.parametrize(("with_record", "kept"), [((), ("spam", False)), (("ada",), ("Hello", True))])
+def test_only_the_text_of_learners_with_a_record_is_trusted(syncer, with_record, kept):
+    syncer.ask(5)
+    for peer in PEERS:
+        syncer.send(peer, MeasuredDetails(at_commit=5, texts=["Hello" if peer == "ada" else "spam"], by_source=[]))
+    syncer.conclude(with_record=with_record)
+    (answers,) = syncer.keeper.answers
+    assert (*answers.texts, answers.is_trusted) == kept
