@@ -1,17 +1,24 @@
-"""Write a run's statuses as TensorBoard event files. The step of every scalar is the number of merged tokens."""
+"""Log a run's statuses for TensorBoard or W&B. The step of every value is the number of merged tokens."""
 
 from __future__ import annotations
 
 import re
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
+from textwrap import indent
+from typing import Any
 
 from geo_diloco.errors import ConfigError
 from geo_diloco.runtime.wire.status import RunStatus, SiteCurve
 
 STEP_MAX = (1 << 63) - 1
 SITES_MAX = 64
+SCORES_MAX = 32
+PROMPTS_MAX = 8
+_Values = Mapping[str, float | str]
 
 
 class TensorBoardLog:
@@ -29,56 +36,160 @@ class TensorBoardLog:
                 f"TensorBoard logs need the tensorboard extra ({exc}); install it with `pip install tensorboard`"
             ) from exc
         self._logdir = logdir
-        self._files: dict[Path, _EventFile] = {}
+        self._files: dict[Path, _Series] = {}
         try:
             logdir.mkdir(parents=True, exist_ok=True)
         except OSError as exc:
             raise self._error(exc) from exc
 
     def write(self, status: RunStatus) -> None:
-        run = re.sub("[^0-9a-z]", "_", status.run[:8]) or "run"  # a status is untrusted
+        run = _short_id(status)
         folder = self._logdir / (f"{run}-lineage{status.lineage}" if status.lineage else run)
         sites = {folder / _folder_name(each): each for each in status.sites[:SITES_MAX]}
         try:
-            self._files = {each: self._files.get(each) or _EventFile(each) for each in (folder, *sites)}
+            self._files = {each: self._files.get(each) or _event_file(each) for each in (folder, *sites)}
             _write_run(self._files[folder], status)
             for site_folder, site in sites.items():
                 _write_site(self._files[site_folder], site)
         except OSError as exc:
             raise self._error(exc) from exc
 
+    def close(self) -> None:
+        """No file stays open."""
+
     def _error(self, exc: OSError) -> ConfigError:
         return ConfigError(f"--logdir {self._logdir}: {exc.strerror or exc}; give a writable folder with free space")
 
 
-class _EventFile:
-    """A new file in a folder, which TensorBoard shows as one run."""
+class WandbLog:
+    """Sends a run's statuses to a new W&B run, which begins with the curves so far. Raises ConfigError."""
 
-    def __init__(self, folder: Path) -> None:
-        folder.mkdir(exist_ok=True)
-        self._last_steps = _last_steps(folder)
-        self._path = folder / f"events.out.tfevents.{time.time_ns()}"
+    def __init__(self, project: str, logdir: Path) -> None:
+        try:
+            import wandb  # noqa: F401
+        except ImportError as exc:
+            raise ConfigError(f"--wandb needs the wandb extra ({exc}); install it with `pip install wandb`") from exc
+        self._entity, _, self._project = project.rpartition("/")
+        self._logdir = logdir
+        self._run: Any = None
+        self._series: dict[str, _Series] = {}
 
-    def append(self, step: int, scalars: Mapping[str, float | None]) -> None:
-        from tensorboard.compat.proto.event_pb2 import Event
-        from tensorboard.summary.writer.record_writer import RecordWriter
+    def write(self, status: RunStatus) -> None:
+        lineage = f"lineage{status.lineage}/" if status.lineage else ""
+        sites = {f"{lineage}{_folder_name(each)}/": each for each in status.sites[:SITES_MAX]}
+        prefixes = (lineage, *sites)
+        self._series = {each: self._series.get(each) or _Series(partial(self._log, each), {}) for each in prefixes}
+        with self._reporting():
+            self._run = self._run or self._begin(status)
+            _write_run(self._series[lineage], status)
+            for prefix, site in sites.items():
+                _write_site(self._series[prefix], site)
 
-        known = {tag: value for tag, value in scalars.items() if value is not None}
+    def close(self) -> None:
+        """Wait until the client has sent everything."""
+        if self._run is not None:
+            with self._reporting():
+                self._run.finish()
+
+    def _begin(self, status: RunStatus) -> Any:
+        """The client must not record this command's arguments, which may hold an invite."""
+        import wandb
+
+        settings = wandb.Settings(console="off", save_code=False, x_disable_meta=True, x_disable_stats=True)
+        run = wandb.init(
+            entity=self._entity or None,
+            project=self._project,
+            name=status.name[:80],
+            group=_short_id(status),
+            dir=self._logdir,
+            settings=settings,
+        )
+        run.define_metric("*", step_metric="tokens")
+        return run
+
+    def _log(self, prefix: str, step: int, values: _Values) -> None:
+        import wandb
+
+        row: dict[str, Any] = {"tokens": step}
+        for tag, value in values.items():
+            row[prefix + tag] = wandb.Table(["tokens", "text"], [[step, value]]) if isinstance(value, str) else value
+        self._run.log(row)
+
+    @contextmanager
+    def _reporting(self) -> Iterator[None]:
+        from wandb.errors import Error
+
+        try:
+            yield
+        except (Error, OSError) as exc:
+            remedy = "check the project's name and run `wandb login`, or set WANDB_MODE=offline"
+            raise ConfigError(f"--wandb: {exc}", remedy=remedy) from exc
+
+
+class _Series:
+    """The curves of the run or of a site. Each tag gets a step only once."""
+
+    def __init__(self, emit: Callable[[int, _Values], None], last_steps: dict[str, int]) -> None:
+        self._emit = emit
+        self._last_steps = last_steps
+
+    def append(self, step: int, values: Mapping[str, float | str | None]) -> None:
+        known = {tag: value for tag, value in values.items() if value is not None}
         new = {tag: value for tag, value in known.items() if self._last_steps.get(tag, -1) < step <= STEP_MAX}
-        if not new:
-            return
-        values = [{"tag": tag, "simple_value": value} for tag, value in new.items()]
-        with self._path.open("ab") as file:
-            writer = RecordWriter(file)
-            if not file.tell():
-                writer.write(Event(wall_time=time.time(), file_version="brain.Event:2").SerializeToString())
-            writer.write(Event(wall_time=time.time(), step=step, summary={"value": values}).SerializeToString())
-        self._last_steps |= dict.fromkeys(new, step)
+        if new:
+            self._emit(step, new)
+            self._last_steps |= dict.fromkeys(new, step)
 
 
-def _write_run(file: _EventFile, status: RunStatus) -> None:
+def _event_file(folder: Path) -> _Series:
+    """Begin a new file in a folder, which TensorBoard shows as one run."""
+    folder.mkdir(exist_ok=True)
+    return _Series(partial(_write_event, folder / f"events.out.tfevents.{time.time_ns()}"), _last_steps(folder))
+
+
+def _write_event(path: Path, step: int, values: _Values) -> None:
+    from tensorboard.compat.proto.event_pb2 import Event
+    from tensorboard.summary.writer.record_writer import RecordWriter
+
+    summary = {"value": [{"tag": tag, **_event_fields(value)} for tag, value in values.items()]}
+    with path.open("ab") as file:
+        writer = RecordWriter(file)
+        if not file.tell():
+            writer.write(Event(wall_time=time.time(), file_version="brain.Event:2").SerializeToString())
+        writer.write(Event(wall_time=time.time(), step=step, summary=summary).SerializeToString())
+
+
+def _event_fields(value: float | str) -> dict[str, Any]:
+    """TensorBoard reads text as Markdown, so it is indented as a block of code."""
+    if not isinstance(value, str):
+        return {"simple_value": value}
+    text = indent(value, "    ").encode("utf-8", "replace")
+    metadata = {"plugin_data": {"plugin_name": "text"}}
+    return {"tensor": {"dtype": "DT_STRING", "string_val": [text]}, "metadata": metadata}
+
+
+def _short_id(status: RunStatus) -> str:
+    return re.sub("[^0-9a-z]", "_", status.run[:8]) or "run"  # a status is untrusted
+
+
+def _write_samples(file: _Series, status: RunStatus) -> None:
+    """Scores and answers are logged at the step of the loss that was measured with them, once that is recorded."""
+    rows: list[tuple[int, Mapping[str, float | str]]] = []
+    for commits, scores in status.scores:
+        rows.append((commits, {f"scores/{name[:64]}": value for name, value in list(scores.items())[:SCORES_MAX]}))
+    for each in status.answers:
+        pairs = enumerate(zip(status.prompts[:PROMPTS_MAX], each.texts, strict=False), 1)
+        rows.append((each.commits, {f"answers/{number}": f"{prompt}\n\n{text}" for number, (prompt, text) in pairs}))
+    for commits, values in rows:
+        step = next((row.tokens for row in status.curve if row.commits >= commits), None)
+        if step is not None:
+            file.append(step, values)
+
+
+def _write_run(file: _Series, status: RunStatus) -> None:
     for _, _, tokens, loss in status.curve:
         file.append(tokens, {"loss/heldout": loss})
+    _write_samples(file, status)
     if (reported := status.reported) is not None:
         for _, _, tokens, value in reported.curve:
             file.append(tokens, {f"reported/{reported.selected}": value})
@@ -89,7 +200,7 @@ def _write_run(file: _EventFile, status: RunStatus) -> None:
         file.append(status.tokens_total + 1, {"run/progress": 1.0})
 
 
-def _write_site(file: _EventFile, site: SiteCurve) -> None:
+def _write_site(file: _Series, site: SiteCurve) -> None:
     """All sites have the same tags, so that TensorBoard draws their curves in one chart."""
     for row in site.rows:
         scalars = {

@@ -70,6 +70,7 @@ HOMES: dict[str, tuple[str, ...]] = {
     "safetensors": ("bench/", "node/", "learner/", "models/"),
     "sklearn": ("models/digits.py",),
     "tensorboard": ("monitoring/tensorboard.py",),
+    "wandb": ("monitoring/tensorboard.py",),
     "tomli_w": ("bench/", "cli/", "config/", "demo/", "node/", "groups/"),
     "tokenizers": ("data/tokenizer_files.py", "data/tokenizer_worker.py"),
     "torch": (

@@ -3,10 +3,11 @@
 import sys
 
 import pytest
+from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
 from geo_diloco.errors import ConfigError
-from geo_diloco.monitoring.tensorboard import TensorBoardLog
-from geo_diloco.runtime.wire.status import LearnerInfo, RunStatus, SiteCurve
+from geo_diloco.monitoring.tensorboard import TensorBoardLog, WandbLog
+from geo_diloco.runtime.wire.status import AnswersInfo, LearnerInfo, RunStatus, SiteCurve
 from tests.support.tensorboard_logs import read
 
 
@@ -41,6 +42,22 @@ def test_each_run_and_lineage_has_a_folder_inside_the_logdir(tmp_path):
         log.write(each)
     assert {each.name for each in tmp_path.iterdir()} == {"abc", "abc-lineage1", "___x"}
     assert read(tmp_path / "abc-lineage1", "run/commits") == [(100, 1)]
+
+
+def test_scores_and_answers_are_logged_once_at_the_tokens_of_their_loss(tmp_path):
+    answers = [AnswersInfo(commits=1, texts=["<b>Hi</b>\n![](x)"])]
+    fields = {"scores": [(0, {"quiz/acc": 0.25}), (2, {"quiz/acc": 0.5})], "prompts": ["Say"], "answers": answers}
+    for commits in (2, 3, 3):
+        TensorBoardLog(tmp_path).write(status(commits, **fields))
+    assert read(tmp_path / "abc", "scores/quiz/acc") == [(0, 0.25), (200, 0.5)]
+    (text,) = EventAccumulator(str(tmp_path / "abc")).Reload().Tensors("answers/1")
+    assert (text.step, text.tensor_proto.string_val) == (100, [b"    Say\n\n    <b>Hi</b>\n    ![](x)"])
+
+
+def test_wandb_names_its_extra(tmp_path, monkeypatch):
+    monkeypatch.setitem(sys.modules, "wandb", None)
+    with pytest.raises(ConfigError, match="pip install wandb"):
+        WandbLog("project", tmp_path)
 
 
 def test_each_site_has_its_own_curves(tmp_path):
