@@ -30,10 +30,11 @@ if (nameField) {
   nameField.addEventListener("input", () => history.replaceState(nameField.value, ""));
 }
 for (const type of ["pointerdown", "keydown"]) addEventListener(type, () => (touchedAt = Date.now()));
-if (state !== "finished") {
-  if (Date.now() / 1000 - updated >= STALE_S) {
-    document.body.classList.add("stale");
-    document.getElementById("stale").hidden = false;
-  }
+if (state !== "finished" && Date.now() / 1000 - updated >= STALE_S) {
+  document.body.classList.add("stale");
+  document.getElementById("stale").hidden = false;
+}
+const expectsNextRun = Boolean(nameField); // only a group's page still invites after the end
+if (state !== "finished" || expectsNextRun) {
   setInterval(() => document.hidden || Date.now() - touchedAt < RELOAD_MS / 2 || location.reload(), RELOAD_MS);
 }

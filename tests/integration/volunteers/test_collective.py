@@ -13,7 +13,6 @@ import psutil
 import pytest
 
 from benchmarks.support.bucket import S3_VARIABLES, Nginx, SeaweedFS
-from tests.support.model_folders import save_folder, tiny_model
 from tests.support.peers import Peers
 from tests.support.ports import free_port
 from tests.support.urls import open_url
@@ -36,8 +35,8 @@ class Collective(Peers):
         self.nginx = nginx
         self.commands = re.findall(r"^geo-diloco (.+)", page, re.MULTILINE)
         self.url = f"{nginx.url}/friends"
-        self.words = {"CONFIG": root / "config", "HOST": "127.0.0.1", "cuda": "cpu", "30": 2, "2B": "100M"}
-        self.words |= {"100M": "5k", "s3://BUCKET/friends": bucket.url("public/friends")}
+        self.words = {"100M": "1M", "HOST": "127.0.0.1", "cuda": "cpu", "30": 2, "2B": "100M"}
+        self.words |= {"150M": "5k", "s3://BUCKET/friends": bucket.url("public/friends")}
         self.words["https://FILES_HOST/friends"] = self.url
 
     def begin(self, name, command, *more, machine="owner"):
@@ -79,7 +78,6 @@ class Collective(Peers):
 
 
 def write_inputs(root):
-    save_folder(root / "config", tiny_model(max_position_embeddings=128))
     (root / "corpus").mkdir()
     for part in range(40):
         text = "".join(f"The tide turned late on day {part * 100 + n}, at {n % 12} o'clock.\n" for n in range(100))
@@ -131,7 +129,7 @@ def test_the_same_volunteers_pretrain_and_teach_the_model_to_chat(run, tmp_path)
             run.begin("owner", teach)
             run.wait(lambda: run.credit()["cyd"] > pretrained["cyd"], "work in the second stage")
         run.wait(lambda: run.credit()["bob"] > pretrained["bob"], "the sleeper's work in the second stage")
-        run.wait(lambda: run.page()["tokens"] > 250_000, "enough chats")
+        run.wait(lambda: run.page()["tokens"] > 100_000, "enough chats")
         run.complete("end", "finish chat")
         assert run.ended("owner") == 0
         run.complete("export", export)
@@ -149,9 +147,9 @@ def test_the_same_volunteers_pretrain_and_teach_the_model_to_chat(run, tmp_path)
             assert "Traceback" not in run.log(name)
 
     with (tmp_path / "our-model/contributors.csv").open() as file:
-        exported = {row["name"]: row["id"] for row in csv.DictReader(file)}
-    assert {"bob", "cyd"} <= exported.keys()
-    assert exported.items() <= {each["name"]: each["id"] for each in last["leaders"]}.items()
+        exported = {(row["id"], row["name"], int(row["tokens"])) for row in csv.DictReader(file)}
+    assert exported == {(each["id"], each["name"], each["tokens"]) for each in last["leaders"]}
+    assert "| ada |" in (tmp_path / "our-model/README.md").read_text()
     assert answer_of(tmp_path / "our-model").endswith("<|im_end|>")
 
 
@@ -183,8 +181,9 @@ def test_volunteers_wait_for_a_place_stay_hidden_and_train_with_a_trusted_member
         assert "no members of friends match" in run.complete("trust", "group trust friends bob", status=2)
         run.complete("owner", "start run.toml --group friends --run-dir more --detach")
         run.wait(lambda: "to the syncer second" in run.log("bob"), "the volunteer to follow the member")
+        left = run.credit()
         run.begin("owner", "start more")
-        run.wait(lambda: run.credit()["bob"] > pretrained["bob"], "the page of the owner that is back")
+        run.wait(lambda: run.credit()["bob"] > left["bob"], "the page of the owner that is back")
         run.complete("end", "finish more")
         assert run.ended("owner") == 0
         assert run.page()["state"] == "finished"
