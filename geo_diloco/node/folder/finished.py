@@ -47,7 +47,7 @@ HISTORY_FILE = "history.json"
 OPEN_PAGE_FILE = "page-is-open"
 _MEASURED = ("heldout_sources", "names", "machines")
 """The status fields that are not in the chain, and so come from the peer's last saved status."""
-_HISTORIES = ("scores", "answers", "training", "sites", "changes")
+_HISTORIES = ("scores", "answers", "training", "training_s", "sites", "changes")
 """These are saved while the peer runs too."""
 
 

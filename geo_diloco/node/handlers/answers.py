@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import os
+import json
 import threading
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
@@ -270,8 +270,7 @@ class AnswerKeeper:
         spec = self._ctx.manifest.model
         if spec.lora is not None and spec.lora.adapter is not None:
             return True
-        paths = [Path(str(spec.pretrained), name) for name in ("geo_diloco.json", "chat_template.jinja")]
-        return self._ctx.run_dir.key.exists() and all(map(os.path.exists, paths))
+        return self._ctx.run_dir.key.exists() and is_fine_tuned_export(Path(str(spec.pretrained)))
 
     def complete(self, model: EvaluationModel) -> None:
         """Add what is known only at the end of the run."""
@@ -294,3 +293,11 @@ class AnswerKeeper:
             pass
         except Exception as exc:  # the model's code may raise anything
             self._ctx.log.note("evaluation", f"{problem}: {one_line(exc)}", level="warning", cause=exc)
+
+
+def is_fine_tuned_export(folder: Path) -> bool:
+    """A model from scratch may have a chat template without having learnt to chat."""
+    with suppress(OSError, ValueError, TypeError):
+        facts = json.loads((folder / "geo_diloco.json").read_bytes())
+        return "trained_context" not in facts and (folder / "chat_template.jinja").exists()
+    return False

@@ -54,6 +54,7 @@ class RunHistory:
         self._names = names
         self._syncers_status = syncers_status
         self._training: list[tuple[int, float, float]] = []
+        self._training_s = 0.0
         self._sites: dict[str, SiteCurve] = {}
         self._scores: list[tuple[int, dict[str, float]]] = []
         self._changes: dict[int, ChangeInfo] = {}
@@ -65,7 +66,8 @@ class RunHistory:
         """Return this history's part of `RunStatus`."""
         changes = [self._changes[seq] for seq in sorted(self._changes)]
         sites = list(self._sites.values())
-        return {"training": list(self._training), "sites": sites, "changes": changes, "scores": self._scores}
+        curves = {"training": list(self._training), "sites": sites, "scores": self._scores}
+        return curves | {"changes": changes, "training_s": self._training_s}
 
     @property
     def newest_scores(self) -> dict[str, float]:
@@ -96,6 +98,7 @@ class RunHistory:
 
     def adopt(self, status: RunStatus) -> None:
         """Take over the history in a status. A stored one may lack some of it."""
+        self._training_s = max(self._training_s, status.training_s)
         if status.training:
             self._training = status.training[-ROWS_MAX:]
         if status.scores:
@@ -134,6 +137,7 @@ class RunHistory:
             rows = _with_row(site.rows, SiteRow(tokens, tokens_per_s=0.0), SITE_ROWS_MAX)
             self._sites[idle.peer] = site.model_copy(update={"rows": rows})
         learners = [each for each in everybody if each.is_reporting and each.step_time_ms]
+        self._training_s += SAMPLE_S * bool(learners)
         losses = [(each.tokens_per_s or 1, each.loss) for each in learners if each.loss is not None]
         if losses:
             mean = sum(rate * loss for rate, loss in losses) / sum(rate for rate, _ in losses)

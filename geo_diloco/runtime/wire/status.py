@@ -519,6 +519,7 @@ class RunStatus(_StatusModel):
     answers: list[AnswersInfo] = []  # this peer's first and newest few
     samples: SamplesInfo | None = None  # for a fine-tune's report
     training: list[TrainingRow] = []
+    training_s: float = 0.0  # for how long any learner has trained
     sites: list[SiteCurve] = []  # of the largest contributors
     changes: list[ChangeInfo] = []
     names: dict[str, str] = {}  # what to call the servers, the electors and some learners, by their own claims

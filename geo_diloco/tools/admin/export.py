@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import math
 import os
 import re
 import shutil
@@ -360,6 +361,8 @@ def _results(weights: StoredWeights, manifest: RunManifest) -> dict[str, Any]:
     rows = [row for row in _curve(status) if row.commits <= weights.commit]
     tokens = {row.commits: row.tokens for row in rows} | {status.commits: status.tokens_total}
     found = _token_facts(weights.tokens or tokens.get(weights.commit), weights.tokens_discarded)
+    if weights.is_final and 0 < status.training_s < math.inf:
+        found["training_seconds"] = round(status.training_s)
     if weights.is_final and (setbacks := setback_lines(status.setbacks)):
         found["setbacks"] = setbacks
     if unchanged_problem(status) and status.commits in (None, weights.commit) and weights.heldout_loss is None:

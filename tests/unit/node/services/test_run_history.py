@@ -7,7 +7,14 @@ from types import SimpleNamespace
 from geo_diloco.common.observability import EventLog
 from geo_diloco.common.peer_names import PeerNames
 from geo_diloco.manifest import RunRules
-from geo_diloco.node.services.history import ALL_SITE_ROWS_MAX, CHANGES_MAX, SITE_ROWS_MAX, SITES_MAX, RunHistory
+from geo_diloco.node.services.history import (
+    ALL_SITE_ROWS_MAX,
+    CHANGES_MAX,
+    SAMPLE_S,
+    SITE_ROWS_MAX,
+    SITES_MAX,
+    RunHistory,
+)
 from geo_diloco.protocol.amendments import UNSTRETCHED, Amended, Changes, rules_at
 from geo_diloco.protocol.events import Totals
 from geo_diloco.protocol.reasons import Why
@@ -105,3 +112,12 @@ def test_overridden_amendments_stay_listed_until_a_reform_abandons_them():
     for seq in range(20, 20 + 2 * CHANGES_MAX):
         amend(history, seq, lineage=1, quorum=1)
     assert len(shown(history).changes) == CHANGES_MAX
+
+
+def test_the_duration_counts_only_training_and_lasts_through_a_restart():
+    history = history_of()
+    for learners in ((LEARNER,), (), (replace(LEARNER, doing=Why.PAUSED()),)):
+        history.sample(replace(STATUS, learners=learners))
+    history = history_of(shown(history))
+    history.sample(replace(STATUS, learners=(LEARNER,)))
+    assert shown(history).training_s == 2 * SAMPLE_S

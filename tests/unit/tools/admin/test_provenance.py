@@ -16,10 +16,11 @@ from geo_diloco.models.card import model_card
 from geo_diloco.models.stages import STAGES_FILE, Stage, everybody_in, store_stages
 from geo_diloco.node import export
 from geo_diloco.node.folder.rundir import RunDir, read_manifest
+from geo_diloco.node.handlers.answers import is_fine_tuned_export
 from tests.support.stored_runs import copy_run
 
 PRIVATE = """
-model.pretrained = "/home/ada/models/base"
+model.pretrained = "/srv/ada/models/base"
 data.source = "https://files.example/team/notes.jsonl?signature=hunter2"
 data.tokenizer = 'C:\\\\Users\\\\ada\\\\tokenizer'
 data.keep_rows = ["patient=Lovelace"]
@@ -76,3 +77,10 @@ def test_the_card_has_what_the_owner_has_said(tmp_path):
     assert card.data.license == "apache-2.0"
     for said in ("For gardeners.", "| The club |", "| Old books |", "llama, width 64", "AdamW", "| Duration | 2"):
         assert said in card.text
+
+
+@pytest.mark.parametrize(("facts", "is_tuned"), [({}, True), ({"trained_context": 128}, False)])
+def test_a_pretrained_model_with_a_chat_template_is_no_fine_tune(tmp_path, facts, is_tuned):
+    (tmp_path / "chat_template.jinja").touch()
+    (tmp_path / "geo_diloco.json").write_text(json.dumps(facts))
+    assert is_fine_tuned_export(tmp_path) == is_tuned
