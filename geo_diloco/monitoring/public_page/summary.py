@@ -47,6 +47,8 @@ class VolunteerNeeds:
     per_sweep: int
     """Sent and received together."""
     num_fragments: int
+    module: str = ""
+    """The Python module of a factory's model."""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -278,6 +278,7 @@ class Publisher:
             download=4 * count + sum(asset.size for asset in manifest.assets),
             per_sweep=sweep_bytes(manifest, count),
             num_fragments=layout.num_fragments,
+            module=(manifest.model.factory or "").partition(":")[0],
         )
 
     def summary(self, status: RunStatus, invite: str, *, is_leaving: bool) -> PublicSummary:

@@ -1,6 +1,7 @@
 """The public page tells the truth about a run, and nothing else about its machines."""
 
 import json
+from dataclasses import replace
 
 import pytest
 
@@ -83,6 +84,12 @@ def test_it_says_what_is_trained_and_what_a_volunteer_needs():
         assert said in page
     assert "more than 14 GB" in page and "about 6.0 GB an hour" in page and "none is free" in page
     assert "<img" not in page and "NAME" not in page
+
+
+@pytest.mark.parametrize("module", ["", "mygpt"])
+def test_it_says_that_a_factorys_code_is_needed(module):
+    summary = summarize(public_status(), invite=INVITE, parameters=1, now=0, needs=replace(NEEDS, module=module))
+    assert (f"the Python module <code>{module}</code>" in page_files(summary)["index.html"]) == bool(module)
 
 
 @pytest.mark.parametrize("key", ["link", "model_url"])
