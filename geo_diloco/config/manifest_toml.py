@@ -9,10 +9,13 @@ from typing import Any
 
 import tomli_w
 
+from geo_diloco.common.model_names import is_hub_name
 from geo_diloco.config.manifests import SET_BY_START
 from geo_diloco.manifest import DataSpec, RunManifest, stored_form
 
-_PLACES = ("source", "test_source", "tokenizer", "pretrained", "adapter", "template", "_name_or_path")
+_FILES = ("source", "test_source", "choices")
+_MODELS = ("tokenizer", "pretrained", "adapter", "template", "_name_or_path")
+"""These may also be public names, which are kept."""
 _OF_THE_DATA = ("rows", "keep_rows", "exclude", "prompts")
 
 
@@ -24,7 +27,7 @@ def toml_from_manifest(manifest: RunManifest) -> str:
 def publishable_toml(manifest: RunManifest, *, is_open: bool) -> str:
     """Like `toml_from_manifest`, for a founded run and for strangers.
 
-    A local path is reduced to its last part. Unless the run `is_open`, so is a URL, and no key quotes the data.
+    An open run's local paths are reduced to their last part. Otherwise, no key names or quotes the data.
     """
     model = manifest.model
     config = None if model.pretrained else model.config
@@ -35,12 +38,13 @@ def publishable_toml(manifest: RunManifest, *, is_open: bool) -> str:
         if isinstance(value, Mapping):
             return {name: cleaned(item, name) for name, item in value.items() if is_open or name not in _OF_THE_DATA}
         if isinstance(value, list):
-            return [cleaned(item) for item in value]
-        if key not in _PLACES or not isinstance(value, str):
+            return [cleaned(item, key) for item in value]
+        is_file = key in _FILES and value != "stdlib"
+        if not (isinstance(value, str) and (is_file or (key in _MODELS and not is_hub_name(value)))):
             return value
-        is_local = bool(PureWindowsPath(value).anchor) or value.startswith((".", "~"))  # either system's separator
-        is_hidden = not is_open if "://" in value else is_local
-        return PureWindowsPath(value.partition("?")[0]).name if is_hidden else value
+        if not is_open:
+            return "PATH"
+        return value if "://" in value else PureWindowsPath(value).name  # it knows both systems' separators
 
     return tomli_w.dumps(cleaned(_values(replace(manifest, model=model, data=data))))
 

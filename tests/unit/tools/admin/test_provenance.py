@@ -24,6 +24,7 @@ model.pretrained = "/srv/ada/models/base"
 data.source = "https://files.example/team/notes.jsonl?signature=hunter2"
 data.tokenizer = 'C:\\\\Users\\\\ada\\\\tokenizer'
 data.keep_rows = ["patient=Lovelace"]
+evaluation.choices = ["/srv/ada/quiz.jsonl"]
 evaluation.prompts = ["Who is Lovelace?"]
 """
 
@@ -65,9 +66,10 @@ def test_the_manifest_has_no_path_and_nothing_of_a_private_corpus():
     manifest = manifest_from_toml(PRIVATE)
     text = publishable_toml(manifest, is_open=False)
     assert not [each for each in ("ada", "example", "hunter2", "Lovelace") if each in text.replace("adamw", "")]
-    assert manifest_from_toml(text).data.source == "notes.jsonl"
+    assert manifest_from_toml(text).data.source == "PATH"
     shared = manifest_from_toml(publishable_toml(manifest, is_open=True))
     assert (shared.data.keep_rows, shared.model.pretrained) == (manifest.data.keep_rows, "base")
+    assert shared.evaluation.choices == ("quiz.jsonl",)
 
 
 def test_the_card_has_what_the_owner_has_said(tmp_path):
