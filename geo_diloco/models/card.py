@@ -126,7 +126,8 @@ def add_report(
     An example is a prompt with its right, first and last answer.
     """
     lines = ["", "## Result", "", verdict, "", *(f"- {fact}" for fact in facts)]
-    lines = [re.sub(r"\byour (data|rows)\b", r"the run's \1", each) for each in lines]  # the card is for the public
+    owners = r"\byour (?=new data|data|rows|answers)"  # the card is for the public
+    lines = [re.sub(owners, "the run's ", each) for each in lines]
     if measured_by:
         lines.append(f"- {_cell(measured_by)}")
     if examples:

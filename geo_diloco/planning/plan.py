@@ -125,7 +125,7 @@ def plan_run(
         manifest = replace(manifest, evaluation=with_questions(manifest.evaluation, files, plan.recipe, note))
     about = AboutSpec() if request.public and request.needs_recipe else None
     if earlier is not None and (told := earlier.about) is not None:
-        about = AboutSpec(owner=told.owner, link=told.link, license=told.license)
+        about = replace(told, data="")  # the card lists the earlier stage with its own data
     plan = replace(plan, manifest=replace(manifest, about=about, admission="open" if request.public else "token"))
     _check_rank(request, plan.as_written())  # nothing may be written that `start` would refuse
     return plan

@@ -58,6 +58,8 @@ def _chart(curve: list[tuple[int, float]]) -> Chart | None:
     margin = (max(losses) - min(losses)) / 20 or 0.5
     top = max(losses) + margin
     bottom = min(losses) - margin
+    if min(losses) >= 0:
+        bottom = max(0.0, bottom)
     points = (
         f"{CHART_SIZE * tokens / end:.0f},{CHART_SIZE * (top - loss) / (top - bottom):.0f}" for tokens, loss in curve
     )

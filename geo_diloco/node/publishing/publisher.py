@@ -24,7 +24,7 @@ from geo_diloco.node.context import NodeContext
 from geo_diloco.node.folder.finished import mark_page, unfinished_page_advice
 from geo_diloco.node.publishing.blobs import BlobKind, PublishedBlobs
 from geo_diloco.node.publishing.location import PublicLocation, check_settings
-from geo_diloco.node.resources.estimates import disk_bytes, host_bytes, sweep_bytes
+from geo_diloco.node.resources.estimates import LIBRARY_BYTES, disk_bytes, host_bytes, sweep_bytes
 from geo_diloco.node.resources.training_memory import ModelMemory, Workload
 from geo_diloco.protocol.messages import BlobRef
 from geo_diloco.protocol.peer import PeerMachine
@@ -273,7 +273,7 @@ class Publisher:
         on_gpu = Workload(rows=1, micro_batch=1, is_half=True, on_cpu=False)
         return VolunteerNeeds(
             gpu=ModelMemory(manifest, layout).state_bytes(on_gpu) + 4 * count,
-            memory=host_bytes(manifest, layout, "learner", PeerConfig()),
+            memory=LIBRARY_BYTES + host_bytes(manifest, layout, "learner", PeerConfig()),
             disk=disk_bytes(manifest, layout, "learner", PeerConfig()),
             download=4 * count + sum(asset.size for asset in manifest.assets),
             per_sweep=sweep_bytes(manifest, count),

@@ -107,3 +107,10 @@ def test_the_owner_learns_of_a_page_that_has_missed_the_end(tmp_path):
     assert f"run `geo-diloco start {tmp_path}`" in status_text(status)
     mark_page(folder, is_open=False)
     assert "public page" not in status_text(status)
+
+
+@pytest.mark.parametrize(("tokens", "is_said"), [(1000, False), (5000, True)])
+def test_an_old_measurement_is_marked(tokens, is_said):
+    page = page_files(summary_of(curve=[[1, 1, 0, 7.0], [2, 2, 1000, 0.1]], tokens_total=tokens))["index.html"]
+    assert ("last measured after 1k tokens" in page) == is_said
+    assert "<span>-" not in page
