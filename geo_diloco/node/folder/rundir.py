@@ -60,7 +60,7 @@ PEER_FILES = (
     *("invite-learner.txt", "invites.json", "lock", "log.[0-9]*.jsonl", "own-files-*.json.zst", "restored"),
     *("group.txt", "names.json", "samples.json", "saved-model.json", STANDBY_FOLDER, "tape.[0-9]*.jsonl"),
     *("disk-allowance", "places.json", "setbacks.json", "people.jsonl", "hidden-names", "public-location"),
-    "history.json",
+    *("history.json", "dashboard-listen", "page-is-open", "public-group"),
     *("relays.signed", "chain-archive.jsonl", "corpus-copy-[0-9]", "corpus-copy-[0-9][0-9]"),
 )
 """The files that a peer writes besides those in `RunDir`. Any other file belongs to the user."""

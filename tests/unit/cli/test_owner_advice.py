@@ -11,12 +11,13 @@ import pytest
 
 from geo_diloco import found
 from geo_diloco.cli import init, start
+from geo_diloco.cli.monitor.dashboard import DASHBOARD_FILE
 from geo_diloco.config import default_root, load_manifest
 from geo_diloco.config.manifests import template_text
 from geo_diloco.errors import DirectoryError, RunDirError
 from geo_diloco.manifest import LoraSpec
 from geo_diloco.node.folder.evaluators import EVALUATORS_FILE
-from geo_diloco.node.folder.finished import model_text
+from geo_diloco.node.folder.finished import HISTORY_FILE, OPEN_PAGE_FILE, model_text
 from geo_diloco.node.folder.rundir import PEER_FILES, RunDir, hold
 from geo_diloco.node.folder.samples import SAMPLES_FILE
 from geo_diloco.planning import plan
@@ -55,6 +56,7 @@ def test_git_sees_the_users_files_and_none_of_a_peers():
     assert seen.split() == ["shared/notes.txt", "theirs/.gitignore"]
     assert Path("founder2/.gitignore").read_text().endswith("\n*\n")
     assert {DESCRIPTION_FILE, EVALUATORS_FILE, SAMPLES_FILE} <= set(PEER_FILES)
+    assert {DASHBOARD_FILE, HISTORY_FILE, OPEN_PAGE_FILE} <= set(PEER_FILES)
 
 
 def test_remove_deletes_only_our_gitignore():
