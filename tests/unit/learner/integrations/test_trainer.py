@@ -5,11 +5,14 @@ from __future__ import annotations
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import MagicMock
+from unittest.mock import MagicMock, Mock
 
 import pytest
 import torch
+from transformers import TrainerState, TrainingArguments
 
+from geo_diloco.errors import UserError
+from geo_diloco.learner.integrations.trainer import ScriptRunCallback
 from geo_diloco.learner.step import Learner, LearnerSetup
 from tests.support.training.toy import ScriptedPort, Toy, layout_of, make_manifest, vectors_of
 
@@ -55,3 +58,11 @@ def test_a_trainer_that_takes_other_gpus_gets_a_remedy(gpus, reserved, warns):
     parts = dict.fromkeys(["train_dataloader", "model", "optimizer", "lr_scheduler"])
     callback.on_train_begin(arguments, SimpleNamespace(max_steps=1), None, **parts)
     assert (f"CUDA_VISIBLE_DEVICES={reserved}" in str(learner.warn.call_args)) == warns
+
+
+def test_a_script_that_asks_for_its_best_model_is_refused_before_it_gets_the_last(tmp_path):
+    args = TrainingArguments(tmp_path, load_best_model_at_end=True, eval_strategy="steps", use_cpu=True)
+    optimizer = torch.optim.SGD(torch.nn.Linear(1, 1).parameters())
+    scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 1.0)
+    with pytest.raises(UserError, match=r"load_best_model_at_end.*--snapshot best"):
+        ScriptRunCallback(Mock()).on_train_begin(args, TrainerState(max_steps=9), None, lr_scheduler=scheduler)
