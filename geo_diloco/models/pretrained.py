@@ -117,7 +117,7 @@ def prepare_model(
     manifest = resolve_manifest(manifest, note)
     manifest = write_tokenizer(manifest, assets, note)
     store_originals(manifest, assets)
-    store_stages(manifest.model, assets)
+    store_stages(manifest.model, assets, is_open=manifest.admission == "open")
     spec = manifest.model
     if spec.architecture is not None:
         spec, model = _prepare_for_script(spec, assets, note)

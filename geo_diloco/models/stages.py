@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Annotated
@@ -28,20 +27,29 @@ class Stage(BaseModel, frozen=True):
     amount: str
     data: str
     people: list[Person]
+    is_open: bool = False
+    """Whether anybody could read the run, and so its people's names."""
 
 
 _STAGES = TypeAdapter(list[Stage])
 
 
-def store_stages(spec: ModelSpec, assets: Path) -> None:
-    """If the run begins with the weights of a local export, add that one's record to the assets. Raises ModelError."""
+def store_stages(spec: ModelSpec, assets: Path, *, is_open: bool) -> None:
+    """If the run begins with the weights of a local export, add that one's record to the assets. Raises ModelError.
+
+    Anybody can download the assets of a run that `is_open`, so the people of a private stage then have no names.
+    """
     if spec.pretrained is None or spec.from_scratch or is_hub_name(spec.pretrained):
         return
     path = Path(spec.pretrained).expanduser() / STAGES_FILE
     if path.is_file():
-        _read(path)
+        stages = [_unnamed(each) if is_open and not each.is_open else each for each in _read(path)]
         (assets / _ASSET).parent.mkdir(parents=True, exist_ok=True)
-        shutil.copyfile(path, assets / _ASSET)
+        (assets / _ASSET).write_bytes(_STAGES.dump_json(stages))
+
+
+def _unnamed(stage: Stage) -> Stage:
+    return stage.model_copy(update={"people": [(each[0], "", *each[2:]) for each in stage.people]})
 
 
 def earlier_stages(assets: Path) -> list[Stage]:

@@ -14,6 +14,8 @@ from geo_diloco.models.stages import Stage, earlier_stages, everybody_in, write_
 from geo_diloco.node.folder.credit import folder_credit
 from geo_diloco.node.folder.finished import folder_ledger
 from geo_diloco.node.folder.rundir import RunDir, serving_folder
+from geo_diloco.protocol.access import is_run_open
+from geo_diloco.runtime.storage.policy import PolicyStore
 from geo_diloco.runtime.wire.credit import PeopleList, PersonRow
 
 DOWNLOADED_FILE = "credit.json"
@@ -35,6 +37,7 @@ def add_credit(to: Path, folder: RunDir, manifest: RunManifest, log: EventLog) -
         amount=f"{tokens:,} {unit}" if tokens else "",
         data=data_text(manifest),
         people=[(each.id, each.name, each.tokens, each.machines) for each in people or ()],
+        is_open=is_run_open(manifest, PolicyStore(manifest, folder.root).current),
     )
     stages = [*earlier_stages(folder.assets), own]
     write_stages(to, stages)

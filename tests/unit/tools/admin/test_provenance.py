@@ -13,7 +13,7 @@ from geo_diloco.config.manifest_toml import publishable_toml
 from geo_diloco.errors import ModelError
 from geo_diloco.manifest import AboutSpec, ModelSpec
 from geo_diloco.models.card import model_card
-from geo_diloco.models.stages import STAGES_FILE, Stage, everybody_in, store_stages
+from geo_diloco.models.stages import STAGES_FILE, Stage, earlier_stages, everybody_in, store_stages, write_stages
 from geo_diloco.node import export
 from geo_diloco.node.folder.rundir import RunDir, read_manifest
 from geo_diloco.node.handlers.answers import is_fine_tuned_export
@@ -41,7 +41,7 @@ def test_a_later_stage_keeps_the_earlier_one_and_its_people(tmp_path):
     (stage,) = json.loads((first / STAGES_FILE).read_text())
     people = [["0" * 12, "Only at first", 10**6, 1], stage["people"][0]]
     (first / STAGES_FILE).write_text(json.dumps([stage | {"name": "<b>first", "people": people}]))
-    store_stages(ModelSpec(pretrained=str(first)), founder / "assets")
+    store_stages(ModelSpec(pretrained=str(first)), founder / "assets", is_open=True)
     second = export(founder, tmp_path / "second")
     card = (second / "README.md").read_text()
     assert "<b>first" in html.unescape(card) and "<b>" not in card and "| Only at first |" in card
@@ -59,7 +59,7 @@ def test_a_name_that_is_hidden_in_a_later_stage_stays_hidden():
 def test_a_damaged_record_is_refused_before_the_run_starts(tmp_path):
     (tmp_path / STAGES_FILE).write_text('[{"name": 1}]')
     with pytest.raises(ModelError, match="remove the file"):
-        store_stages(ModelSpec(pretrained=str(tmp_path)), tmp_path / "assets")
+        store_stages(ModelSpec(pretrained=str(tmp_path)), tmp_path / "assets", is_open=False)
 
 
 def test_the_manifest_has_no_path_and_nothing_of_a_private_corpus():
@@ -86,3 +86,10 @@ def test_a_pretrained_model_with_a_chat_template_is_no_fine_tune(tmp_path, facts
     (tmp_path / "chat_template.jinja").touch()
     (tmp_path / "geo_diloco.json").write_text(json.dumps(facts))
     assert is_fine_tuned_export(tmp_path) == is_tuned
+
+
+@pytest.mark.parametrize(("is_open", "name"), [(True, ""), (False, "Ada")])
+def test_an_open_run_does_not_publish_the_names_of_a_private_stage(tmp_path, is_open, name):
+    write_stages(tmp_path, [Stage(name="", run="", method="", amount="", data="", people=[("ab", "Ada", 5, 1)])])
+    store_stages(ModelSpec(pretrained=str(tmp_path)), tmp_path / "assets", is_open=is_open)
+    assert earlier_stages(tmp_path / "assets")[0].people == [("ab", name, 5, 1)]
