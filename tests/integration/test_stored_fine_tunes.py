@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import shutil
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -19,8 +20,10 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 
 import geo_diloco
 from geo_diloco.node import export, replay
+from geo_diloco.node.folder.rundir import RunDir, read_manifest
 from geo_diloco.numerics.codecs import frame
 from geo_diloco.numerics.fragments import Layout, fragment_digest, gather
+from geo_diloco.protocol.syncer.fleet import learner_views
 from geo_diloco.runtime.storage.chain import read_entries
 from tests.fixtures.fine_tunes import (
     COMMITS,
@@ -33,6 +36,7 @@ from tests.fixtures.fine_tunes import (
     train_until,
 )
 from tests.support.stored_runs import commits_of, copy_run
+from tests.support.tuned_fleet import Fleet
 
 pytestmark = pytest.mark.integration
 on_fixed_ports = pytest.mark.xdist_group("fixture-ports")
@@ -187,9 +191,38 @@ def test_a_run_on_a_labs_corpus_resumes(tmp_path: Path, monkeypatch: pytest.Monk
     assert_exports(root, "founder")
 
 
+def test_the_stored_plan_is_the_one_for_two_equal_learners(tmp_path: Path) -> None:
+    folder = stored("scratch", tmp_path) / "founder"
+    plan = plans_of(folder)[-1]
+    fleet = Fleet([1, 1], read_manifest(RunDir(folder)).rules())
+
+    def plan_for(*speeds: float) -> Any:
+        fleet.speeds = dict(enumerate(speeds))
+        fleet.train()
+        return fleet.plan
+
+    fleet.plan = plan
+    fleet.new_term()
+    assert plan_for(1, 1) == plan
+    assert plan_for(1).batch_size == 2 * plan.batch_size
+    assert plan_for(1, 1) == plan
+    assert plan_for(1, 3).batch_size < plan.batch_size
+
+
+@pytest.fixture
+def equal_speeds(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Show the plan equally fast learners. It divides the step by speed, and a busy host makes any two differ."""
+
+    def equal_views(*arguments: Any) -> tuple[Any, ...]:
+        return tuple(replace(each, proven_rate=min(1, each.proven_rate)) for each in learner_views(*arguments))
+
+    monkeypatch.setattr("geo_diloco.protocol.syncer.machine.learner_views", equal_views)
+
+
 @pytest.mark.slow
+@pytest.mark.paced
 @on_fixed_ports
-@pytest.mark.usefixtures("direct_peers")
+@pytest.mark.usefixtures("direct_peers", "equal_speeds")
 def test_the_run_from_scratch_resumes_with_its_plan_for_two_learners(tmp_path: Path) -> None:
     root = stored("scratch", tmp_path)
     folder = root / "founder"
