@@ -5,6 +5,7 @@
 """
 
 import json
+import math
 
 import pytest
 import torch
@@ -17,7 +18,8 @@ from geo_diloco.node import export, replay
 from geo_diloco.numerics.fragments import Layout, fragment_digest, gather
 from geo_diloco.runtime.storage.chain import read_entries
 from tests.fixtures.fine_tunes import COMMITS, running_relay, token_stream
-from tests.fixtures.groups import RELAY_PORTS
+from tests.fixtures.groups import FINETUNE, RELAY_PORTS, allow
+from tests.journeys.command import DHT_VARIABLE
 from tests.support.script_runs import command
 from tests.support.stored_group import RELAYED, STOPPED, STOPPED_015, TRUSTED, WAITING, StoredGroup
 from tests.support.stored_runs import commits_of
@@ -148,15 +150,23 @@ def test_the_waiting_model_is_collected(group, monkeypatch):
 
 
 def assert_finishes_with_the_member(group: StoredGroup) -> None:
+    """The owner's learner waits after its first step, since it could finish the run before the member has started."""
     before = commits_of(group.founder)
     learner = group.read(group.members_run / "summary.json")["peer"]
+
+    def merged() -> set[str]:
+        return {each.peer for commit in commits_of(group.founder)[len(before) :] for each in commit.participants}
+
+    allow(group.root, 1)
     group.start_member()
-    assert "resuming the unfinished run" in group.finetune()
+    group.begin("owner", *FINETUNE, variables={DHT_VARIABLE: "1"}, is_held=True)
+    group.wait(lambda: learner in merged(), "the member's work")
+    allow(group.root, math.inf)
+    assert group.ended("owner") == 0, group.log("owner")
     assert group.stop("member") == 0
 
-    commits = commits_of(group.founder)
-    assert commits[: len(before)] == before
-    assert learner in {each.peer for commit in commits[len(before) :] for each in commit.participants}
+    assert "resuming the unfinished run" in group.log("owner")
+    assert commits_of(group.founder)[: len(before)] == before
     assert group.read("model/geo_diloco.json")["final"]
     assert replay(group.founder / "tape.jsonl").divergence is None
 
