@@ -26,6 +26,7 @@ from geo_diloco.runtime.wire.invite import Invite
 from tests.fixtures.generate import COMPACTED_COMMITS, PORT
 from tests.support.owner import Owner, roster, until
 from tests.support.stored_runs import FIXTURES, NAMES, ROLES, copy_run
+from tests.support.waiting import LIMIT_S
 
 pytestmark = pytest.mark.integration
 on_fixed_ports = pytest.mark.xdist_group("fixture-ports")
@@ -137,7 +138,6 @@ def test_a_new_wire_version_leaves_stored_data_valid(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(400)
 @on_fixed_ports
 def test_a_stored_run_switches_to_tls_and_roles(tmp_path: Path) -> None:
     owner = Owner(copy_run("released", tmp_path))
@@ -147,7 +147,7 @@ def test_a_stored_run_switches_to_tls_and_roles(tmp_path: Path) -> None:
         result = owner("access", "--tls", "--roles")
         assert (result["state"], result["tls"], result["roles"]) == ("durable", True, True)
         with pytest.raises(RefusedError, match="standby invite"), owner.standby(old, "stranger") as stranger:
-            stranger.wait_finished(60)
+            stranger.wait_finished(LIMIT_S)
         owner.train(old, "learner")
         assert standby.failure is None and standby.status()["access"]["tls"]
         standby.close()

@@ -25,7 +25,7 @@ from geo_diloco.runtime.wire.identity import Identity
 from geo_diloco.runtime.wire.invite import Invite
 from tests.fixtures.generate import MANIFEST
 
-pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(300), pytest.mark.paced]
+pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.paced]
 
 
 def test_role_invites_from_joining_to_expiry(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

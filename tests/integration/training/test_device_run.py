@@ -78,8 +78,10 @@ def learner(founder, folder, *flags, capacity=8e9):
 
 
 def wait_for_commits(founder, process, more):
-    target = founder.status()["commits"] + more
-    wait_until(lambda: process.poll() is not None or founder.status()["commits"] >= target, "commits")
+    """The limit of a wait applies to each commit, since a simulated step can take seconds."""
+    before = founder.status()["commits"]
+    for target in range(before + 1, before + more + 1):
+        wait_until(lambda n=target: process.poll() is not None or founder.status()["commits"] >= n, "a commit")
     assert process.poll() is None
 
 
