@@ -36,8 +36,9 @@ def finish(
 ) -> str:
     """End a run with its closing round, and describe the outcome. The arguments and errors are those of `amend`.
 
-    First, the learning rate falls to zero over `cooldown` tokens. That begins only once a server has kept the current
-    weights, and raises ResourceError if none has room. With `wait`, return only once the run is finished.
+    First, the learning rate falls to zero over `cooldown` tokens, or over the rest of the run's if those are fewer.
+    That begins only once a server has kept the current weights, and raises ResourceError if none has room.
+    With `wait`, return only once the run is finished.
     """
     run = load_owned_run(where, key, contacts)
     try:
@@ -91,12 +92,22 @@ def _propose_end(cooldown: int, mark: int, status: RunStatus, manifest: RunManif
     if not cooldown:
         return Proposal(Changes(tokens=max(1, status.tokens_total)))
     _check_can_cool(status, manifest)
-    end = status.tokens_total + sum(each.tokens_unmerged for each in status.learners) + cooldown
+    end = _tokens_trained(status) + cooldown
     if status.rules["cooldown_from"].value:  # it goes on from the current rate, and its snapshot stays
         return Proposal(Changes(tokens=end))
+    end = min(end, _token_limit(status) or end)
     in_force = status.rules["learning_rate"]
     rate = float(in_force.value) if in_force.amended_at is None else None  # no plan may change it any more
     return Proposal(Changes(tokens=end, minutes=0.0, commits=0, learning_rate=rate, cooldown_from=mark))
+
+
+def _tokens_trained(status: RunStatus) -> int:
+    return status.tokens_total + sum(each.tokens_unmerged for each in status.learners)
+
+
+def _token_limit(status: RunStatus) -> int:
+    """Return the limit that a cooldown must keep to, or 0. An earlier cooldown's end is none."""
+    return 0 if status.rules["cooldown_from"].value else int(status.rules["tokens"].value)
 
 
 def _check_can_end(status: RunStatus) -> None:
@@ -115,7 +126,7 @@ def _check_can_cool(status: RunStatus, manifest: RunManifest) -> None:
             "--cooldown: in lockstep or in a script run, the learning rate can't be cooled down",
             remedy="leave it out to end the run now",
         )
-    if status.progress >= 1:
+    if status.progress >= 1 or 0 < _token_limit(status) <= _tokens_trained(status):
         raise ConfigError(
             "--cooldown: the run has reached its limit, and is ending",
             remedy="once it has finished, reopen it with `geo-diloco extend`, and repeat the command",
