@@ -78,7 +78,7 @@ def estimate_lines(request: RunRequest, plan: ServerPlan) -> list[str]:
     uplink_mbit = mbit_of(request, "uplink")
     fleet = _estimate(plan, uplink_mbit)
     downloads = _downloads(fleet) if request.public else _Downloads()
-    lines = [*_time_lines(request, plan, fleet), *_traffic_lines(fleet, downloads)]
+    lines = [*_time_lines(request, plan, fleet), *_traffic_lines(fleet, downloads, plan.recipe)]
     recipe = plan.recipe
     if not (request.public or recipe.is_fine_tune) and _is_served(recipe):
         lines.append("  Peers without a copy in --data-dir also download their shares of the corpus.")
@@ -222,7 +222,7 @@ def evaluation_lines(recipe: Recipe) -> list[str]:
     return lines
 
 
-def _traffic_lines(fleet: _Estimate, downloads: _Downloads) -> list[str]:
+def _traffic_lines(fleet: _Estimate, downloads: _Downloads, written: Recipe) -> list[str]:
     """The total is what all learners send and receive, which the host of a server or a relay may charge for."""
     recipe = fleet.settled.recipe
     up, updates, commits = fleet.settled.learner_mbit()
@@ -235,6 +235,8 @@ def _traffic_lines(fleet: _Estimate, downloads: _Downloads) -> list[str]:
         f"  Each learner sends {_rate(up)} and receives {_rate(down)}, with a merge every "
         f"{_count(recipe.manifest.sync.interval_steps, 'step')}.",
     ]
+    if (first := written.manifest.sync.interval_steps) != recipe.manifest.sync.interval_steps:
+        lines.append(f"  The run settles on that by itself, from the manifest's interval_steps = {first}.")
     if downloads.newcomers:
         lines.append(
             f"  If each volunteer stays for {STAY_HOURS} hours, {downloads.newcomers:,} more join during the run."

@@ -92,6 +92,19 @@ def _next_steps(path: Path, request: RunRequest) -> str:
     advice = "start the run" if request.script else "edit it if you like, then start the run"
     suits_group = not (request.script or request.factory or request.own_data)
     routes = "--group NAME, --relay ADDRESS" if suits_group else "--relay ADDRESS"
+    if request.public and suits_group:
+        from geo_diloco.groups.folder import public_groups
+
+        if groups := public_groups():
+            name = groups[0] if len(groups) == 1 else "NAME"
+            command = command_line(["geo-diloco", "start", str(path), "--group", name])
+            return f"wrote {path}; {advice} for the volunteers of your public group:\n  {command}"
+        return (
+            f"wrote {path}; {advice} for a public group, whose volunteers stay for your later runs:\n"
+            "  geo-diloco group create NAME --public --announce HOST\n"
+            f"  geo-diloco start {quote(str(path))} --group NAME\n"
+            "For a single run, give `start` --relay ADDRESS, or --host 0.0.0.0 --announce HOST, in place of --group."
+        )
     if request.gpus and suits_group:
         return f"wrote {path}; {advice} for your group:\n  geo-diloco start {quote(str(path))} --group NAME"
     return (

@@ -27,7 +27,7 @@ from geo_diloco.runtime.storage.people import HiddenStore
 from geo_diloco.runtime.wire.credit import PersonRow
 from geo_diloco.runtime.wire.group import AWAITED_MAX, GROUP_NAME, GroupInvite, MemberState, StandbyState
 from geo_diloco.runtime.wire.identity import Identity
-from geo_diloco.runtime.wire.urls import at_relays, is_relayed, relay_endpoints
+from geo_diloco.runtime.wire.urls import at_relays, public_contacts, relay_endpoints
 
 ONLINE_S = 10.0
 """A member counts as offline this long after its last check-in."""
@@ -49,11 +49,6 @@ class GroupAddress(BaseModel):
     port: int = 0
     port_mapping: bool = False
     contacts: tuple[str, ...] = ()
-
-    @property
-    def public_contacts(self) -> tuple[str, ...]:
-        """Those that strangers may know, without the addresses in the owner's own network."""
-        return tuple(filter(is_relayed, self.contacts)) or self.contacts[:1]
 
 
 class GroupPublishing(BaseModel):
@@ -315,7 +310,7 @@ class GroupFolder:
         return GroupInvite(group=key, name=self.name, secret=record.secret, contacts=contacts, is_public=is_public)
 
     def volunteers_invite(self) -> GroupInvite:
-        return replace(self.invite(), secret="", contacts=self.read().address.public_contacts)
+        return replace(self.invite(), secret="", contacts=public_contacts(self.read().address.contacts))
 
     def set_address(self, address: GroupAddress, public: GroupPublishing | None = None) -> GroupAddress:
         """Create the group if necessary, and return the address that it had. `public` is for a new group."""
@@ -423,6 +418,11 @@ class GroupFolder:
 
     def _write(self, record: GroupRecord) -> None:
         atomic_write(self._record, record.model_dump_json(indent=1).encode(), mode=0o600)
+
+
+def public_groups() -> list[str]:
+    """Return the names of this machine's public groups."""
+    return [name for name, record in _records().items() if record.public is not None]
 
 
 def ongoing_runs() -> set[str]:

@@ -45,6 +45,7 @@ from geo_diloco.runtime.wire.group import (
     admission_proof,
 )
 from geo_diloco.runtime.wire.releases import THIS_RELEASE
+from geo_diloco.runtime.wire.urls import public_contacts
 
 ROLL_CALL_S = SEARCH_S + 2.0
 """After this long, every member that is running has found the owner."""
@@ -261,7 +262,7 @@ class GroupHost:
                 self._record = self.folder.read()
         record = self._record
         news: dict[str, Any] = {"stage": notice.stage, "ongoing": record.ongoing}
-        news["contacts"] = list(self._address.public_contacts)
+        news["contacts"] = list(public_contacts(self._address.contacts))
         news["pause_s"] = min(PAUSE_S_MAX, max(1.0, len(volunteers) / VOLUNTEERS_PER_S))
         if not notice.public_invite:
             return news | {"stage": GroupStage.PREPARING if notice.stage in _HAS_RUN else notice.stage}

@@ -35,7 +35,7 @@ from geo_diloco.runtime.transfer.context import TransferContext
 from geo_diloco.runtime.wire.invite import Invite
 from geo_diloco.runtime.wire.published import PAGE_FILE, PublishedBlob
 from geo_diloco.runtime.wire.status import PublishingInfo, RunStatus
-from geo_diloco.runtime.wire.urls import is_relayed
+from geo_diloco.runtime.wire.urls import public_contacts
 
 POLL_S = 0.25
 PAGE_EVERY_S = (5.0, 60.0)
@@ -84,7 +84,7 @@ async def check_public_location(ctx: NodeContext) -> None:
 
 def public_invite(invite: Invite) -> Invite:
     """Return an invite without any credential, and without addresses in the server's own network."""
-    contacts = tuple(filter(is_relayed, invite.contacts)) or invite.contacts[:1]
+    contacts = public_contacts(invite.contacts)
     bootstraps = () if invite.bootstrap_urls else invite.bootstraps
     return replace(invite, token="", secret="", grant=None, contacts=contacts, bootstraps=bootstraps)
 

@@ -48,6 +48,11 @@ def is_relayed(address: str) -> bool:
     return match is not None and bool(match["route"])
 
 
+def public_contacts(contacts: tuple[str, ...]) -> tuple[str, ...]:
+    """Return the addresses that strangers may know, without those in the server's own network."""
+    return tuple(filter(is_relayed, contacts)) or contacts[:1]
+
+
 def split_relayed(address: str) -> tuple[str, str]:
     """Split an address into its relay's endpoint and its route. Both are "" for a direct address."""
     endpoint, _, route = address.partition("/")

@@ -15,6 +15,7 @@ from geo_diloco.cli.app import app
 from geo_diloco.config import load_manifest, manifest_from_toml
 from geo_diloco.data.tokens import batches_for
 from geo_diloco.errors import ConfigError, UserError
+from geo_diloco.groups.folder import GroupAddress, GroupFolder, GroupPublishing
 from geo_diloco.manifest import ChatSpec, DataSpec, ModelSpec, RunManifest
 from geo_diloco.models.builder import build_model
 from geo_diloco.models.pretrained import prepare_model
@@ -173,7 +174,9 @@ def test_a_thinner_uplink_changes_the_interval_and_then_the_codec() -> None:
     ],
 )
 def test_the_estimate_agrees_with_itself(flags):
-    said = init(*flags.split())[1]
+    manifest, said = init(*flags.split())
+    first = "interval_steps =" if "interval_steps =" in said else "merge every"
+    assert figure(said, first) == manifest.sync.interval_steps
     learners = figure(flags, "--learners") if "--learners" in flags else 1
     assert set(re.findall(r"(?:with|fleet of|worth:|note:) (\d+) learner", said)) == {f"{learners:g}"}
     assert said.count("merge every") == said.count("in the whole run") == 1
@@ -189,6 +192,15 @@ def test_the_estimate_agrees_with_itself(flags):
     received, sent = figure(said, "server receives"), figure(said, "and sends")
     assert servers * received >= 0.99 * learners * up and servers * sent >= 0.99 * learners * down
     assert figure(said, "link of") >= max(received, sent)
+
+
+def test_a_public_run_is_pointed_to_a_public_group(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    GroupFolder("lab").set_address(GroupAddress())
+    assert "geo-diloco group create NAME --public" in init("--public")[1]
+    GroupFolder("friends").set_address(GroupAddress(), GroupPublishing())
+    assert "--group friends" in init("--public")[1]
+    assert "friends" not in init()[1]
 
 
 def test_the_estimate_names_its_gpu_and_compares_with_a_rented_one():
