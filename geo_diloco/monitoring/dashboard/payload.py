@@ -18,7 +18,7 @@ SHOWN_FIELDS = {
     *("heldout", "curve", "rollback", "activity", "throughput", "schedule", "timeline", "rounds", "waiting"),
     *("epoch", "training", "learning_rate", "metrics", "is_language_model", "prompts", "answers"),
     *("learners", "contributors", "standings", "collectors", "versions", "reported", "is_script_run"),
-    *("has_adapter", "sites", "changes", "names", "machines", "plan", "credit"),
+    *("has_adapter", "sites", "changes", "names", "machines", "plan", "credit", "scores"),
 }
 """The page has no login, so fields are opt-in. Credentials and local paths are left out."""
 

@@ -171,6 +171,7 @@ def large_status() -> RunStatus:
             "changes": [{"tokens": n * 10**9, "kind": "amendment", "settings": MARKUP} for n in range(127)]
             + [{"tokens": 3 * 10**11, "kind": "rollback"}],
             "metrics": {MARKUP: 0.5},
+            "scores": [(800 * n, {"bits_per_byte": 1.2, "arc/acc": 0.25 + n / 500, MARKUP: 0.5}) for n in range(128)],
             "prompts": [MARKUP],
             "answers": [{"commits": n, "texts": [f"{MARKUP}\n{n}"]} for n in (0, 7)],
             "epoch": 1.5,
@@ -219,6 +220,8 @@ def test_a_large_run_and_stale_data() -> None:
         for chart in ("training", "schedule"):
             expect(page.locator(f"#{chart} .js-line")).to_be_visible()
         expect(page.locator("#sites li").first).to_have_text(f"{MARKUP}0")
+        expect(page.locator("#score-names li")).to_have_text(["arc/acc", MARKUP])
+        expect(page.locator("#scores .js-line")).to_have_count(2)
         expect(page.locator("#site-loss .js-line")).to_have_count(12)
         expect(page.locator("#site-norm-note")).to_contain_text("no learner reports it")
         expect(page.locator("#changes li").first).to_contain_text("rolled back at 300B tokens")

@@ -18,6 +18,7 @@ export function showCharts(status, isStale, isStalled) {
   if (status.is_script_run && status.reported) showSelected(status.reported, status);
   else showLoss(status);
   showTraining(status, unitOf(status));
+  showScores(status);
   showChanges(status);
   showSites(status, unitOf(status));
   showThroughput(status, origin, isStale, isStalled);
@@ -88,11 +89,30 @@ function showChanges({ changes }) {
   byId("changes-card").hidden = !changes?.length;
 }
 
+function showKey(id, names) {
+  fill(id, ...names.map((name) => element("li", {}, element("bdi", {}, name))));
+  [...byId(id).children].forEach((item, index) => item.style.setProperty("--site", SITE_COLORS[index]));
+}
+
+function showScores({ scores }) {
+  const measured = new Set(scores.flatMap(([, row]) => Object.keys(row)));
+  const names = [...measured].filter((name) => name !== "bits_per_byte").slice(0, SITE_COLORS.length);
+  byId("scores-card").hidden = !names.length;
+  showKey("score-names", names);
+  const traces = names.map((name, index) => ({
+    ...line(scores.filter(([, row]) => Object.hasOwn(row, name)).map(([commits, row]) => [commits, row[name]]), "%{y:.1%}"),
+    line: { color: SITE_COLORS[index], width: 2 },
+  }));
+  plot("scores", "The share of right answers to the multiple-choice questions.", names.length && traces, {
+    xaxis: { ...title("Commits"), rangemode: "nonnegative" },
+    yaxis: { tickformat: ".1~%" },
+  });
+}
+
 function showSites(status, unit) {
   const sites = status.sites.slice(0, SITE_COLORS.length).sort((a, b) => a.peer.localeCompare(b.peer));
   byId("sites-card").hidden = !sites.length;
-  fill("sites", ...sites.map(({ name }) => element("li", {}, element("bdi", {}, name))));
-  [...byId("sites").children].forEach((item, index) => item.style.setProperty("--site", SITE_COLORS[index]));
+  showKey("sites", sites.map(({ name }) => name));
   const charts = [
     ["loss", "Training loss", {}],
     ["speed", `${unit} per second`, { rangemode: "tozero" }],
