@@ -260,6 +260,7 @@ _TEMPLATES: dict[Code[*tuple[Any, ...]], str] = {
     Why.TRAINING: "training",
     Why.UPLOADING: "training, uploading fragment {fragment}",
     Why.PAUSED: "paused",
+    Why.PAUSED_FOR_DISK: "paused: its disk is full",
     Why.AT_LIMIT: "waiting: its part of the run is trained",
     Why.LEAVING: "leaving",
     Why.SILENT: "silent",

@@ -28,7 +28,7 @@ from geo_diloco.errors import ModelError, UserError
 from geo_diloco.learner.checkpoint.saving import Stateful
 from geo_diloco.learner.checkpoint.store import LearnerCheckpoint, WaitForShards
 from geo_diloco.learner.executor import OrderExecutor, StepCounts
-from geo_diloco.learner.lifecycle.control import TrainingControl
+from geo_diloco.learner.lifecycle.control import DISK_REASON, TrainingControl
 from geo_diloco.learner.lifecycle.deadline import plan_leave
 from geo_diloco.learner.lifecycle.divergence import DivergenceGuard
 from geo_diloco.learner.lifecycle.metrics import REPORT_EVERY_S, MetricBuffer
@@ -697,7 +697,8 @@ class Learner:
         control, port = self.control, self._port
         self._executor.finish()
         self._send_metrics(at_once=True)
-        port.send(Paused())
+        told = Paused(DISK_REASON in control.pause_reasons)
+        port.send(told)
         self.save()
         self._saved_at = self._setup.clock()
         has_room = control.host_has_room(self.state.offload_bytes())
@@ -708,6 +709,9 @@ class Learner:
         while not self.should_stop():
             if reasons := control.pause_reasons:
                 port.note("pause", f"paused: {', '.join(reasons)}")
+                if told.is_disk_full != (DISK_REASON in reasons):
+                    told = Paused(DISK_REASON in reasons)
+                    port.send(told)
             elif self._setup.clock() >= retry_at:
                 if self.state.reload():
                     port.send(Unpaused())

@@ -39,6 +39,17 @@ def amended_settings(rules: Mapping[str, RuleInfo]) -> dict[str, RuleInfo]:
     return {name: rule for name, rule in rules.items() if rule.amended_at is not None and name not in marks}
 
 
+def amendment_lines(rules: Mapping[str, RuleInfo]) -> list[str]:
+    """Say which settings differ from the manifest. A cooldown removes the other limits, which needs no line."""
+    lines = []
+    for name, rule in amended_settings(rules).items():
+        if rule.value or name not in _LIMITS:
+            lines.append(f"{name} is amended to {value_text(rule.value)}")
+        elif rule.amended_at != cooldown_seq(rules):
+            lines.append(f"the run has no limit on {name}")
+    return lines
+
+
 def cooldown_seq(rules: Mapping[str, RuleInfo]) -> int | None:
     """Return the entry that began the cooldown, if one is in force."""
     rule = rules.get("cooldown_from")

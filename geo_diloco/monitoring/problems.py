@@ -408,7 +408,9 @@ def _learner_problem(status: RunStatus) -> Problem | None:
     is_new = not status.commits and idle_s < STARTUP_S
     counts = f"{doing['training']} training, and a round needs {quorum}"
     if doing["paused"] >= lacking:
-        return problem("learners_paused", "stalled", f"Learners are paused: {doing['paused']} paused, {counts}.")
+        full = sum(each.doing_code == Why.PAUSED_FOR_DISK.name for each in status.learners)
+        paused = f"{doing['paused']} paused" + (f" ({full} by a full disk)" if full else "")
+        return problem("learners_paused", "stalled", f"Learners are paused: {paused}, {counts}.")
     if doing["excluded"] >= lacking:
         return problem("work_rejected", "stalled", f"Learners sent bad work: {doing['excluded']} excluded, {counts}.")
     if doing["silent"] >= lacking:

@@ -632,6 +632,8 @@ class StartRequested:
 class Paused:
     """The training thread takes no steps until `Unpaused`. It still samples, adopts and saves."""
 
+    is_disk_full: bool = field(default=False, metadata=OPTIONAL, repr=False)
+
 
 @dataclass(frozen=True, slots=True)
 class Unpaused:

@@ -474,6 +474,8 @@ class Progress:
     """A description for `status`: the chosen codec, why it was chosen, and how many rounds the learner joins."""
     activity: Activity = field(default="training", metadata=OPTIONAL, repr=False)
     """What the learner is doing. No round waits for a paused or leaving learner, and its leased shares are freed."""
+    is_disk_full: bool = field(default=False, metadata=OPTIONAL, repr=False)
+    """Whether that is why it is paused."""
     heldout: tuple[float, float] | None = field(default=None, metadata=OPTIONAL, repr=False)
     """The first and the latest loss that this process measured on its own held-out data.
 

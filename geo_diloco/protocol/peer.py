@@ -641,8 +641,10 @@ def _learner_event(learner: LearnerMachine, event: Event, now: MonoMs) -> list[E
             return learner.saved(event)
         case StartRequested():
             return learner.start_alone()
-        case Paused() | Unpaused():
-            return learner.set_activity("paused" if isinstance(event, Paused) else "training")
+        case Paused():
+            return learner.set_activity("paused", is_disk_full=event.is_disk_full)
+        case Unpaused():
+            return learner.set_activity("training")
         case LimitReached() | LimitLifted():
             return learner.set_waiting(isinstance(event, LimitReached))
         case WorkloadDeclared():

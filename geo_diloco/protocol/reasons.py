@@ -247,6 +247,7 @@ class Why:
     TRAINING = Code[()]()
     UPLOADING = Code[int]("fragment")
     PAUSED = Code[()]()
+    PAUSED_FOR_DISK = Code[()]()
     AT_LIMIT = Code[()]()
     LEAVING = Code[()]()
     SILENT = Code[()]()
@@ -376,3 +377,6 @@ class Why:
 
 CONFLICTS = frozenset(each.name for each in (Why.DUPLICATE_ENTRY, Why.DUPLICATE_TERM, Why.DUPLICATE_REFORM))
 """The codes that prove that a peer has signed two contradictory entries."""
+
+
+PAUSED_CODES = (Why.PAUSED.name, Why.PAUSED_FOR_DISK.name)

@@ -9,7 +9,7 @@ from typing import Any
 from geo_diloco.cli.wrapping import wrapped
 from geo_diloco.common.observability import printable
 from geo_diloco.errors import RemoteProtocolError
-from geo_diloco.monitoring.changes import amended_settings, change_text, cooldown_seq, value_text
+from geo_diloco.monitoring.changes import amendment_lines, change_text, cooldown_seq, value_text
 from geo_diloco.monitoring.health import Health, assess
 from geo_diloco.monitoring.outlook import setback_lines, share_done, share_text, standby_advice
 from geo_diloco.monitoring.problems import bootstraps_silent_since, is_election_overdue
@@ -63,10 +63,7 @@ def _plain_lines(status: RunStatus) -> list[str]:
     unit = status.unit if status.is_language_model or status.is_script_run else "tokens or samples"
     commits = "" if status.commits is None else f" in {status.commits:,} commits"
     lines = [*_title_lines(status), f"{status.tokens_total:,} {unit} merged{commits}", *_loss_lines(status)]
-    lines += [
-        f"{name} is amended to {plain_text(value_text(rule.value))}"
-        for name, rule in amended_settings(status.rules).items()
-    ]
+    lines += map(plain_text, amendment_lines(status.rules))
     if cooldown_seq(status.rules):
         lines.append("a cooldown has ended the run" if status.finished else "the learning rate is falling to zero")
     lines += [change_text(each, status.unit) for each in status.changes if each.kind == "rollback"][-3:]

@@ -9,6 +9,8 @@ from dataclasses import dataclass
 from typing import Literal
 
 TrainingPhase = Literal["starting", "training", "pausing", "paused", "leaving"]
+DISK_REASON = "the disk is full"
+"""The one reason for a pause that the syncer is told."""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -14,7 +14,7 @@ from geo_diloco.node.search import try_peer
 from geo_diloco.protocol.access import Rights
 from geo_diloco.protocol.messages import Goodbye, Hello, Message
 from geo_diloco.protocol.places import Places
-from geo_diloco.protocol.reasons import Why
+from geo_diloco.protocol.reasons import PAUSED_CODES
 from geo_diloco.runtime.driver import Driver
 from geo_diloco.runtime.net.access import AccessDenied
 from geo_diloco.runtime.net.client import Session, post_place_list
@@ -206,7 +206,7 @@ class AdmissionKeeper:
         resting = frozenset() if ledger.plan is None else ledger.plan.resting
         excused = resting.union(each.peer for each in core.election.roster)
         learners = core.status(now).learners if places.waiting else ()
-        places.note_paused({each.peer for each in learners if each.doing.code == Why.PAUSED.name} - excused, now)
+        places.note_paused({each.peer for each in learners if each.doing.code in PAUSED_CODES} - excused, now)
         for peer in places.review(marks, excused, self._limit, ledger.num_commits / max(1, len(fragments)), now):
             self._learners.discard(peer)
             self._ctx.log.note("places", f"{peer[:8]} has had no work merged, so a waiting machine gets its place")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from geo_diloco.manifest import MonoMs
-from geo_diloco.protocol.reasons import Why
+from geo_diloco.protocol.reasons import PAUSED_CODES, Why
 from geo_diloco.protocol.status import LearnerStatus, PeerStatus
 from geo_diloco.runtime.wire.status import SetbacksInfo
 
@@ -71,5 +71,5 @@ class SetbackMeter:
 
 
 def _should_train(learner: LearnerStatus) -> bool:
-    has_stopped = learner.said_goodbye or learner.doing.code in (Why.PAUSED.name, Why.LEAVING.name, Why.EXCLUDED.name)
+    has_stopped = learner.said_goodbye or learner.doing.code in (*PAUSED_CODES, Why.LEAVING.name, Why.EXCLUDED.name)
     return learner.step > 0 and not has_stopped

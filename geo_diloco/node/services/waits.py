@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 
 from geo_diloco.common.observability import duration_text
-from geo_diloco.learner.lifecycle.control import TrainingControl
+from geo_diloco.learner.lifecycle.control import DISK_REASON, TrainingControl
 from geo_diloco.node.context import NodeContext
 from geo_diloco.node.handlers.follower import FollowerHandler
 from geo_diloco.node.handlers.reconnect import Reconnector
@@ -17,7 +17,6 @@ from geo_diloco.runtime.driver import Driver
 
 REST_REASON = "this learner would not bring the end of the run nearer"
 PLACE_REASON = "the run is full"
-DISK_REASON = "the disk is full"
 POLL_S = 0.5
 REMIND_S = 300.0
 MOVED_S = 10.0

@@ -128,6 +128,7 @@ class LearnerMachine:
         self.started = False
         self._started_alone = False
         self._activity: Activity = "training"
+        self._is_disk_full = False
         self._cursor = 0
         self._step_time_us = 0
         self._loss: float | None = None
@@ -327,13 +328,15 @@ class LearnerMachine:
 
     # -- pausing, leaving and discarding --------------------------------------------------------------------------
 
-    def set_activity(self, activity: Activity) -> list[Effect]:
+    def set_activity(self, activity: Activity, *, is_disk_full: bool = False) -> list[Effect]:
         """Tell the syncer that this learner pauses, resumes or leaves.
 
         The cursors are sent first, because the syncer frees the shares of a learner that has stopped.
         """
+        is_news = is_disk_full != self._is_disk_full
+        self._is_disk_full = is_disk_full
         if self._activity in (activity, "leaving"):
-            return []
+            return [*self._send_if_connected(self._progress())] if is_news else []
         self._activity, self._loader_is_stale, self._progress_at = activity, True, None
         self._resample_step.clear()
         self._shares.set_paused(activity != "training")
@@ -792,6 +795,7 @@ class LearnerMachine:
             turn=self._uplink.round_stride(),
             uplink=self.uplink(),
             activity=self._activity,
+            is_disk_full=self._is_disk_full,
             heldout=self._heldout,
             evaluates=self._evaluation_offer,
             is_accelerated=self._is_accelerated,

@@ -801,8 +801,10 @@ class SyncerMachine:
             return Why.EXCLUDED()
         if not member.connected:
             return Why.AWAY()
-        if member.activity != "training":
-            return Why.PAUSED() if member.activity == "paused" else Why.LEAVING()
+        if member.activity == "paused":
+            return Why.PAUSED_FOR_DISK() if member.is_disk_full else Why.PAUSED()
+        if member.activity == "leaving":
+            return Why.LEAVING()
         if member.step_time_us == 0:
             return Why.STARTING()
         if not (member.live(now) or self._works_for_syncer(member, now)):

@@ -106,6 +106,7 @@ class Member:
     is_volunteer: bool | None = None
     """None if its release does not say."""
     activity: Activity = "training"
+    is_disk_full: bool = False
     batch: int = 0
     """The learner's tokens per step between its last two reports; 0 if unknown."""
     delivered_step: int = 0
@@ -394,6 +395,7 @@ class Membership:
             member.previous_step_time_us = member.step_time_us
         member.evaluates = progress.evaluates if member.trains else "none"
         member.is_accelerated = progress.is_accelerated and member.trains
+        member.is_disk_full = progress.is_disk_full
         was_waiting = member.is_waiting
         member.backlog = progress.backlog if member.trains else None
         if member.is_waiting != was_waiting:

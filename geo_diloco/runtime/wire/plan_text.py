@@ -109,14 +109,14 @@ def _step_text(rules: RunRules, plan: FleetPlan, learners: Sequence[LearnerStatu
         return "the manifest's steps", not has_adaptive_budget(rules)
     if rules.keeps_quality and plan.step_samples:
         sizes = [plan.step_samples, *(each.tokens for each in plan.own_steps)]
-        step = f"steps of {_range_text(sizes)} of {rules.tokens_per_step} tokens"
+        step = _sizes_text(sizes, "tokens", rules.tokens_per_step)
         unit = "tokens"
         taken = [each.step_tokens for each in learners if each.step_tokens]
         is_at_floor = bool(taken) and median_low(taken) > TOLERANCE * max(sizes)
         is_split_fully = is_at_floor and not has_adaptive_budget(rules)
     else:
         sizes = [plan.batch_size, *(each.batch_size for each in plan.own_batches)]
-        step = "steps of one sequence" if full_size == 1 else f"steps of {_range_text(sizes)} of {full_size} sequences"
+        step = _sizes_text(sizes, "sequences", full_size)
         unit = "sequences"
         sequence_tokens = max(1, rules.tokens_per_step / full_size)
         taken = [max(1, round(each.step_tokens / sequence_tokens)) for each in learners if each.step_tokens]
@@ -140,6 +140,11 @@ def _size(working: Sequence[LearnerStatus]) -> FleetSize | None:
     rates = [each.step_tokens / each.step_time_us for each in working]
     usual = median_low(rates)
     return FleetSize.of([rate / usual for rate in rates], median_low(each.step_tokens for each in working))
+
+
+def _sizes_text(sizes: list[int], unit: str, full_size: int) -> str:
+    amount = f"one {unit.removesuffix('s')}" if max(sizes) == 1 else f"{_range_text(sizes)} {unit}"
+    return f"steps of {amount}" if set(sizes) == {full_size} else f"steps of {amount} (the manifest has {full_size})"
 
 
 def _range_text(sizes: list[int]) -> str:

@@ -28,7 +28,7 @@ from geo_diloco.protocol.events import Contributor
 from geo_diloco.protocol.learner.uplink import codec_text
 from geo_diloco.protocol.metrics import METRICS_MAX, NAME_CHARACTERS_MAX, selected_metric, signed
 from geo_diloco.protocol.plan import has_adaptive_budget
-from geo_diloco.protocol.reasons import Text, Why, code_of
+from geo_diloco.protocol.reasons import PAUSED_CODES, Text, Why, code_of
 from geo_diloco.protocol.status import (
     Damage,
     ElectionStatus,
@@ -169,6 +169,8 @@ class LearnerInfo(_StatusModel):
     @property
     def state(self) -> str:
         """The code of what it is doing, where uploading and waiting at the limit count as training."""
+        if self.doing_code in PAUSED_CODES:
+            return Why.PAUSED.name
         return Why.TRAINING.name if self.doing_code in (Why.UPLOADING.name, Why.AT_LIMIT.name) else self.doing_code
 
     @property

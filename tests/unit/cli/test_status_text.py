@@ -170,8 +170,9 @@ def test_a_quota_is_shown_before_any_of_it_is_used() -> None:
 
 @pytest.mark.parametrize("cooldown_from", [0, 900])
 def test_status_names_a_cooldown_and_not_its_bookkeeping(cooldown_from):
-    values = {"tokens": 2000, "keep_at": 900, "cooldown_from": cooldown_from}
+    values = {"tokens": 2000, "commits": 0, "keep_at": 900, "cooldown_from": cooldown_from}
     rules = {name: {"value": value, "amended_at": 7} for name, value in values.items()}
     text = status_text(STATUS | {"rules": rules}, verbose=False)
     assert [line for line in text.splitlines() if "amended" in line] == ["tokens is amended to 2000"]
     assert ("the learning rate is falling to zero" in text) == bool(cooldown_from)
+    assert ("the run has no limit on commits" in text) == (not cooldown_from)

@@ -286,6 +286,11 @@ def test_the_trend_after_a_rollback_keeps_the_first_loss():
     assert text(*[3.5] * 9) == "Held-out loss is level at 3.5000; it began at 7.0000."
 
 
+def test_a_pause_for_a_full_disk_says_so():
+    (found,) = assess(status(learner("paused_for_disk"))).problems
+    assert found.code == "learners_paused" and "1 paused (1 by a full disk)" in found.cause
+
+
 def test_a_run_without_an_end_is_pointed_to_the_cooldown():
     assert "finish RUN --cooldown" in assess(status({})).eta_text
 

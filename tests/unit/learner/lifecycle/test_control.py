@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from geo_diloco.devices.memory import training_tensors
-from geo_diloco.learner.lifecycle.control import TrainingControl
+from geo_diloco.learner.lifecycle.control import DISK_REASON, TrainingControl
 from geo_diloco.learner.port import AdoptOrder, FinishOrder, SampleOrder
 from geo_diloco.learner.step import PAUSED_SAVE_S
 from geo_diloco.protocol.events import Paused, StopRequested, Unpaused
@@ -88,3 +88,13 @@ def test_an_upload_that_never_ends_leaves_time_to_save(
     learner.close()
     assert port.events == [StopRequested("leaving", within_ms=max(1, upload_s * 1000))]
     assert (len(port.samples), len(port.saves)) == (upload_s, saves)
+
+
+def test_the_syncer_is_told_for_as_long_as_a_full_disk_causes_the_pause(monkeypatch):
+    port = ScriptedPort()
+    learner = toy_learner(port)
+    monkeypatch.setattr(port, "wait_over", lambda limit_s: learner.control.resume(learner.control.pause_reasons[0]))
+    learner.control.pause(DISK_REASON)
+    learner.control.pause("user")
+    take_step(learner)
+    assert port.events == [Paused(is_disk_full=True), Paused(), Unpaused()]

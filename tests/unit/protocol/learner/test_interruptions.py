@@ -44,6 +44,13 @@ def test_a_pause_gives_up_the_shares_and_is_repeated_to_the_next_syncer() -> Non
     assert said(learning.give(Unpaused()), ShareReport)[0].wanted > 0
 
 
+def test_a_disk_that_fills_up_during_a_pause_is_reported():
+    learning, _ = begun()
+    events = Paused(), Paused(is_disk_full=True), Unpaused()
+    reports = [said(learning.give(each), Progress)[0] for each in events]
+    assert [each.is_disk_full for each in reports] == [False, True, False]
+
+
 def test_leaving_samples_every_fragment_and_ends_with_the_budget() -> None:
     learning, _ = begun()
     learning.train(3)
