@@ -250,6 +250,22 @@ def remove(
 
 
 @app.command()
+def close(
+    name: Annotated[str | None, typer.Argument(help="The group's name. [default: your only group]")] = None,
+) -> None:
+    """Close a public group after its last run.
+
+    Its page stays and invites nobody, and the volunteers' commands exit. A new run opens it again.
+    """
+    from geo_diloco.groups.admin import close_group
+    from geo_diloco.groups.folder import GroupFolder
+
+    folder = GroupFolder.existing(name)
+    close_group(folder, warn)
+    answer(f"{folder.name} is closed, and the volunteers who are online have been told. Repeat this to tell others.")
+
+
+@app.command()
 def leave(
     name: Annotated[
         str | None, typer.Argument(help="The group's name, or the folder of `join --run-dir`. [default: the only one]")

@@ -6,7 +6,10 @@ import asyncio
 import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
+from dataclasses import replace
 from typing import Any
+
+from pydantic import TypeAdapter, ValidationError
 
 from geo_diloco.common.observability import printable
 from geo_diloco.config import PeerConfig, split_announce, state_root
@@ -22,10 +25,12 @@ from geo_diloco.groups.folder import (
     taking_turns,
     why_no_standby,
 )
-from geo_diloco.groups.host import POLL_S, ROLL_CALL_S, GroupHost
+from geo_diloco.groups.host import POLL_S, ROLL_CALL_S, VOLUNTEERS_PER_S, GroupHost
 from geo_diloco.groups.rights import revoke_lost_rights
 from geo_diloco.groups.stakes import founder_folders
 from geo_diloco.manifest import RunId
+from geo_diloco.monitoring.public_page.render import page_files
+from geo_diloco.monitoring.public_page.summary import PublicSummary
 from geo_diloco.node.addresses.invites import lan_addresses
 from geo_diloco.node.addresses.settings import address_warning, relays_of
 from geo_diloco.node.folder.rundir import is_held
@@ -33,7 +38,8 @@ from geo_diloco.node.publishing.location import PublicLocation, check_settings
 from geo_diloco.node.startup.relay import check_relay
 from geo_diloco.runtime.discovery.contacts import Contacts, read_contacts, write_contacts
 from geo_diloco.runtime.net.port_mapping import UpnpRouter
-from geo_diloco.runtime.wire.group import GroupStage, MemberState
+from geo_diloco.runtime.wire.group import PAUSE_S_MAX, GroupStage, MemberState
+from geo_diloco.runtime.wire.published import PEOPLE_FILE, SUMMARY_FILE
 from geo_diloco.runtime.wire.urls import host_port, route_of
 
 
@@ -163,6 +169,39 @@ def _call_roll(folder: GroupFolder, warn: Callable[[str], None]) -> None:
             pass
         except ConfigError as error:
             warn(f"the members can't be asked: {error}")
+
+
+def close_group(folder: GroupFolder, warn: Callable[[str], None]) -> None:
+    """Take the invitation off a public group's page, and send its volunteers away. Raises UserError."""
+    record = folder.read()
+    if record.public is None:
+        remedy = "dismiss each member with `geo-diloco group remove`"
+        raise ConfigError(f"{folder.name} is private, so it has no page and no volunteers", remedy=remedy)
+
+    def refuse() -> None:
+        remedy = "end it with `geo-diloco finish`, and let its `start` command return"
+        raise ConfigError(f"a run of {folder.name} is going on", remedy=remedy)
+
+    if record.ongoing:
+        refuse()
+    with taking_turns(folder.turn, refuse):
+        if record.public.publish:
+            _stop_inviting(PublicLocation(record.public.publish))
+        with folder.editing() as edited:
+            edited.is_closed = True
+        machines = sum(row.machines for stage in folder.stages() for row in stage.people)
+        host = GroupHost(folder, GroupStage.CLOSED, warn)
+        with host.serving():
+            host.wait_roll_call()
+            time.sleep(min(PAUSE_S_MAX, machines / VOLUNTEERS_PER_S))  # the more there are, the more rarely they ask
+
+
+def _stop_inviting(location: PublicLocation) -> None:
+    with suppress(ValidationError):  # no run has written the page
+        summary = TypeAdapter(PublicSummary).validate_json(location.read_page(SUMMARY_FILE))
+        files = page_files(replace(summary, invite=""))
+        del files[PEOPLE_FILE]  # it stays as it is
+        location.write_page(files)
 
 
 def list_members(folder: GroupFolder, warn: Callable[[str], None]) -> list[dict[str, Any]]:

@@ -122,6 +122,8 @@ class GroupRecord(BaseModel):
     address: GroupAddress
     public: GroupPublishing | None = None
     """None in a private group. No group ever changes its kind."""
+    is_closed: bool = False
+    """Whether a public group sends its volunteers away, until its next run."""
     former_relays: str = ""
     """The newest relays that were replaced. The owner looks there for the members that know no other."""
     members: dict[str, MemberRecord] = {}

@@ -261,6 +261,8 @@ class GroupHost:
             with suppress(RunDirError):
                 self._record = self.folder.read()
         record = self._record
+        if record.is_closed:
+            return {"stage": GroupStage.REFUSED}
         news: dict[str, Any] = {"stage": notice.stage, "ongoing": record.ongoing}
         news["contacts"] = list(public_contacts(self._address.contacts))
         news["pause_s"] = min(PAUSE_S_MAX, max(1.0, len(volunteers) / VOLUNTEERS_PER_S))

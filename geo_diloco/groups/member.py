@@ -592,7 +592,10 @@ def serve_group(
         if membership.invite.is_for_volunteers:  # the owner keeps no record of it
             description = {"name": ""}
         is_member = asyncio.run(_follow(member, membership, **description))
-        if not is_member:
+        if not is_member and membership.invite.is_for_volunteers:
+            membership.end()
+            say(f"{membership.invite.name} has closed, so this machine has left it and deleted its files. Thank you!")
+        elif not is_member:
             raise _end_refused(membership, say)
         if member.failure is not None:
             raise member.failure

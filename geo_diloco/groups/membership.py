@@ -14,7 +14,7 @@ from geo_diloco.config import default_root, state_root
 from geo_diloco.errors import ConfigError, InviteError, RemoteProtocolError
 from geo_diloco.manifest import RunId
 from geo_diloco.node.folder.bases import BASES_FOLDER, prune_bases
-from geo_diloco.node.folder.rundir import STANDBY_FOLDER, RunDir, disk_failures
+from geo_diloco.node.folder.rundir import MEMBER_RUN_PREFIX, STANDBY_FOLDER, RunDir, disk_failures
 from geo_diloco.node.processes.login import LoginEntry
 from geo_diloco.runtime.discovery.contacts import Contacts, read_contacts, write_contacts
 from geo_diloco.runtime.storage.disk import atomic_write, free_bytes, used_bytes
@@ -30,7 +30,6 @@ ABANDONED_S = 86400.0
 _END_FILE = "complete"
 _SETTLED_FILE = "settled"
 """Marks a standby's state that the owner no longer awaits."""
-_RUN_PREFIX = "group-run-"
 _INVITE_FILE = "group-invite.txt"
 
 
@@ -129,11 +128,11 @@ class MemberFolder:
             self.remove_runs()
             shutil.rmtree(self.root / BASES_FOLDER, ignore_errors=True)
             for_return = () if keep else (self._contacts, self._key, self.root / _INVITE_FILE)
-            for path in (self._ongoing, *for_return):
+            for path in (self._ongoing, *self.root.glob("group-quota*.json"), *for_return):
                 path.unlink(missing_ok=True)
 
     def run_folder(self, run: str) -> Path:
-        return self.root / f"{_RUN_PREFIX}{run}"
+        return self.root / f"{MEMBER_RUN_PREFIX}{run}"
 
     def standby_folder(self, run: str) -> Path:
         return self.run_folder(run) / STANDBY_FOLDER
@@ -206,7 +205,7 @@ class MemberFolder:
                     _remove_run(folder)
 
     def _run_folders(self) -> list[Path]:
-        return sorted(self.root.glob(_RUN_PREFIX + "[0-9a-f]" * 40))
+        return sorted(self.root.glob(MEMBER_RUN_PREFIX + "[0-9a-f]" * 40))
 
     def is_kept(self, run: str) -> bool:
         return RunDir(self.standby_folder(run)).joined.exists()
@@ -254,7 +253,7 @@ def _set_mark(mark: Path, *, is_set: bool) -> None:
 
 
 def _run_of(folder: Path) -> str:
-    return folder.name.removeprefix(_RUN_PREFIX)
+    return folder.name.removeprefix(MEMBER_RUN_PREFIX)
 
 
 def _remove_learners(folder: Path) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Iterable
 from pathlib import Path
 from typing import Annotated
 
@@ -67,7 +67,7 @@ def _read(path: Path) -> list[Stage]:
 
 
 def write_stages(folder: Path, stages: list[Stage]) -> None:
-    names = {person: name for person, name, _, _ in everybody_in(stages)}
+    names = {person: name for person, name, _, _ in everybody_in(each.people for each in stages)}
     renamed = [
         stage.model_copy(update={"people": [(each[0], names[each[0]], *each[2:]) for each in stage.people]})
         for stage in stages
@@ -75,10 +75,15 @@ def write_stages(folder: Path, stages: list[Stage]) -> None:
     (folder / STAGES_FILE).write_bytes(_STAGES.dump_json(renamed) + b"\n")
 
 
-def everybody_in(stages: Sequence[Stage]) -> list[Person]:
-    """Add up each id's tokens, the most first. A person has the name of their last stage, where it may be hidden."""
+def everybody_in(stages: Iterable[Iterable[Person]], hidden: Collection[str] | None = None) -> list[Person]:
+    """Add up each id's tokens, the most first. A person has their last name, unless their id is `hidden`.
+
+    If it is not known who is, a missing name in a later stage may be a hidden one, so it replaces the earlier name.
+    """
     people: dict[str, Person] = {}
-    for person, name, tokens, machines in (each for stage in stages for each in stage.people):
-        _, _, tokens_before, machines_before = people.get(person, (person, "", 0, 0))
+    for person, name, tokens, machines in (each for stage in stages for each in stage):
+        _, name_before, tokens_before, machines_before = people.get(person, (person, "", 0, 0))
+        if hidden is not None:
+            name = "" if person in hidden else name or name_before
         people[person] = person, name, tokens_before + tokens, max(machines_before, machines)
-    return sorted(people.values(), key=lambda each: -each[2])
+    return sorted(people.values(), key=lambda each: (-each[2], each[0]))

@@ -188,6 +188,7 @@ def _stand_by(config: PeerConfig, orders: BinaryIO, report: Report, *, is_sideca
         from geo_diloco.node.api.standby import Standby
         from geo_diloco.node.folder.rundir import RunDir
         from geo_diloco.node.startup.consent import record_member
+        from geo_diloco.serving.public_group import MemberPage
 
     if not (line := orders.readline()):
         return
@@ -198,7 +199,9 @@ def _stand_by(config: PeerConfig, orders: BinaryIO, report: Report, *, is_sideca
     _follow_in_background(orders, lambda order: new_relays.append(order["relay"]))
     if config.backup and not is_sidecar:
         config = config.model_copy(update={"backup": _backup_location(config.backup, invite.run)})
+    page = None
     if config.publish and config.public_url and not is_sidecar:
+        page = MemberPage(config.publish, partial(print, file=sys.stderr))
         places = {name: url_of_run(getattr(config, name), invite.run) for name in ("publish", "public_url")}
         config = config.model_copy(update=places)
 
@@ -216,6 +219,8 @@ def _stand_by(config: PeerConfig, orders: BinaryIO, report: Report, *, is_sideca
         while server.wait() and not (is_sidecar and server.is_done(is_sidecar=True)):
             if new_relays:
                 standby._use_relays(new_relays.pop())
+            if page is not None:
+                page.update(standby)
             if not is_ready and (standby._has_corpus.is_set() or standby.is_finished):
                 is_ready = True
                 report("ready")

@@ -231,6 +231,7 @@ ARGUMENTS = {
     "group members": "[NAME]",
     "group trust": "NAME MEMBERS...",
     "group remove": "NAME [MEMBER]",
+    "group close": "[NAME]",
     "group leave": "[NAME]",
     "relay": "HOST",
     "init": "[PATH]",

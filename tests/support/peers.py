@@ -3,7 +3,7 @@
 import json
 import os
 import signal
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 
 import psutil
 
@@ -93,6 +93,23 @@ class Peers:
     def stop(self, name, number=signal.SIGTERM):
         self.processes[name].send_signal(number)
         return self.ended(name)
+
+    @contextmanager
+    def asleep(self, name):
+        """Suspend a `join` with all its children, as a machine that sleeps."""
+        parent = psutil.Process(self.processes[name].pid)
+        parent.suspend()
+        machine = [parent, *parent.children(recursive=True)]
+        try:
+            assert len(machine) > 1, "its learner must sleep too"
+            for each in machine:
+                with suppress(psutil.NoSuchProcess):
+                    each.suspend()
+            yield
+        finally:
+            for each in reversed(machine):
+                with suppress(psutil.NoSuchProcess):
+                    each.resume()
 
     def press_ctrl_c(self, name):
         signal_group(self.processes[name], signal.SIGINT)

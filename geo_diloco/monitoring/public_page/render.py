@@ -1,4 +1,4 @@
-"""Write a run's public page. It is one file that loads nothing else, and it can be read without its script."""
+"""Write a run's public page. It loads no other file, and it can be read without its script."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import base64
 import hashlib
 import json
 import time
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from functools import cache, partial
 from importlib.resources import files
 from typing import NamedTuple
@@ -18,7 +18,7 @@ from geo_diloco.common.observability import duration_text, size_text
 from geo_diloco.config.quantities import tokens_text
 from geo_diloco.monitoring.outlook import share_text
 from geo_diloco.monitoring.public_page.summary import PublicSummary
-from geo_diloco.runtime.wire.published import PAGE_FILE, SUMMARY_FILE
+from geo_diloco.runtime.wire.published import PAGE_FILE, PEOPLE_FILE, SUMMARY_FILE
 
 CHART_SIZE = 1000
 """The width and the height of the chart's own coordinates."""
@@ -36,17 +36,24 @@ def page_files(summary: PublicSummary) -> dict[str, str]:
     """Return the content of each file by its name."""
     script = _source("page.js")
     commands = join_commands(summary.invite) if summary.invite else {}
-    page = _template().render(
-        run=summary,
-        chart=_chart(summary.curve),
-        size=CHART_SIZE,
-        commands={label: line.removesuffix(NAME_FLAG) for label, line in commands.items()},
-        updated=time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(summary.updated_at)),
-        style=_source("page.css"),
-        script=script,
-        script_digest=base64.b64encode(hashlib.sha256(script.encode()).digest()).decode(),
+    common = {"run": summary, "style": _source("page.css"), "people_file": PEOPLE_FILE, "page_file": PAGE_FILE}
+    page = (
+        _templates()
+        .get_template("page.html")
+        .render(
+            common,
+            chart=_chart(summary.curve),
+            size=CHART_SIZE,
+            commands={label: line.removesuffix(NAME_FLAG) for label, line in commands.items()},
+            updated=time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(summary.updated_at)),
+            script=script,
+            script_digest=base64.b64encode(hashlib.sha256(script.encode()).digest()).decode(),
+        )
     )
-    return {PAGE_FILE: page, SUMMARY_FILE: json.dumps(asdict(summary))}
+    people = _templates().get_template("people.html").render(common)
+    figures = asdict(replace(summary, others=()))
+    del figures["others"]
+    return {PEOPLE_FILE: people, PAGE_FILE: page, SUMMARY_FILE: json.dumps(figures)}
 
 
 def _chart(curve: list[tuple[int, float]]) -> Chart | None:
@@ -72,10 +79,11 @@ def _source(name: str) -> str:
 
 
 @cache
-def _template() -> jinja2.Template:
+def _templates() -> jinja2.Environment:
+    loader = jinja2.FunctionLoader(_source)
     environment = jinja2.Environment(
-        autoescape=True, undefined=jinja2.StrictUndefined, trim_blocks=True, lstrip_blocks=True
+        loader=loader, autoescape=True, undefined=jinja2.StrictUndefined, trim_blocks=True, lstrip_blocks=True
     )
     environment.filters |= {"short": tokens_text, "duration": duration_text, "share": share_text}
     environment.filters["bytes"] = partial(size_text, digits=2)
-    return environment.from_string(_source("page.html"))
+    return environment

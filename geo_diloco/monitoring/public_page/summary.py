@@ -7,6 +7,7 @@ paths and host names.
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Literal
 
@@ -18,6 +19,7 @@ from geo_diloco.protocol.reasons import Why
 from geo_diloco.runtime.wire.status import PersonInfo, RunStatus
 
 TRAINING_SHOWN = 24
+PEOPLE_LISTED = 10_000
 CURVE_POINTS_MAX = 200
 ANSWER_CHARACTERS_MAX = 500
 
@@ -100,6 +102,8 @@ class PublicSummary:
     group: str = ""
     """On a public group's page, its name. `people`, `leaders` and `invite` then cover all its runs."""
     stages: tuple[PublicStage, ...] = ()
+    others: tuple[PublicPerson, ...] = ()
+    """Those who follow the leaders. They have a page of their own, and are not in the JSON."""
 
 
 def summarize(
@@ -146,6 +150,12 @@ def summarize(
         needs=needs,
         bytes_per_hour=_bytes_per_hour(status, needs) if needs is not None and state == "training" else None,
     )
+
+
+def public_people(ranked: Sequence[tuple[str, str, int, int]]) -> tuple[PublicPerson, ...]:
+    """Convert as many rows of id, name, tokens and machines as a page lists."""
+    rows = ranked[:PEOPLE_LISTED]
+    return tuple(PublicPerson(id=key, name=name, tokens=tokens, machines=count) for key, name, tokens, count in rows)
 
 
 def _bytes_per_hour(status: RunStatus, needs: VolunteerNeeds) -> int | None:

@@ -15,7 +15,7 @@ from geo_diloco.common.observability import EventLog
 from geo_diloco.common.relay_address import RelayAddress, parse_relays
 from geo_diloco.config import PeerConfig, is_loopback, peer_config_from, split_announce
 from geo_diloco.errors import ConfigError
-from geo_diloco.node.folder.rundir import RunDir
+from geo_diloco.node.folder.rundir import RunDir, quota_path
 from geo_diloco.runtime.discovery.addresses import WILDCARD_HOSTS, DirectoryAddresses, listen_maddrs
 from geo_diloco.runtime.discovery.availability import has_dht
 from geo_diloco.runtime.discovery.records import maddr_of, tcp_of_maddr
@@ -195,7 +195,7 @@ def read_ports(run_dir: RunDir) -> Ports:
             peer=str(given.get("peer", "")),
         )
         return ports if 0 <= ports.http < 65536 and 0 <= ports.dht < 65536 else Ports()
-    except (OSError, ValueError, KeyError, TypeError, OverflowError, RecursionError):
+    except OSError, ValueError, KeyError, TypeError, OverflowError, RecursionError:
         return Ports()
 
 
@@ -234,7 +234,7 @@ def transfer_context_for(config: PeerConfig, run_dir: RunDir, log: EventLog) -> 
         max_up=config.max_up,
         max_down=config.max_down,
         quota=config.quota,
-        quota_path=run_dir.quota,
+        quota_path=quota_path(run_dir),
         congestion=config.congestion,
         allow_private_urls=config.allow_private_urls,
     )

@@ -152,6 +152,25 @@ class ListeningPeer:
         """Replace the relays of a peer that has some, given as in the setting `relay`."""
         self._thread.call(lambda: self._node.use_relays(relays))
 
+    @property
+    def _writes_page(self) -> bool:
+        """Whether it falls to this peer to publish the run's page now."""
+        publisher = self._node.publisher
+        return publisher is not None and publisher.is_responsible() and not self._node.ctx.access.is_private
+
+    def _public_figures(
+        self, status: RunStatus, *, is_leaving: bool
+    ) -> tuple[list[PersonRow], frozenset[str], PublicSummary | None]:
+        """Return everybody's credit, the ids whose names are hidden, and the content of the page if there is one."""
+
+        def read() -> tuple[list[PersonRow], frozenset[str], PublicSummary | None]:
+            book = self._node.credit_book()
+            publisher = self._node.publisher
+            summary = None if publisher is None else publisher.summary(status, "", is_leaving=is_leaving)
+            return book.people(), book.hidden.ids, summary
+
+        return self._thread.call(read)
+
     def _serve_metrics(self, config: PeerConfig, run: str, log: EventLog) -> None:
         self.metrics_url = serve_metrics(self._thread, config.metrics, run, lambda: self._launcher, log)
 
@@ -240,19 +259,6 @@ class Founder(ListeningPeer):
         session = self._node.transfers.session
         asked = (try_peer(has_blob(session, url_from_address(address), each), ANSWER_S) for each in chunks)
         return all(map(self._thread.wait, asked))
-
-    def _public_figures(
-        self, status: RunStatus, *, is_leaving: bool
-    ) -> tuple[list[PersonRow], frozenset[str], PublicSummary | None]:
-        """Return everybody's credit, the ids whose names are hidden, and the content of the page if there is one."""
-
-        def read() -> tuple[list[PersonRow], frozenset[str], PublicSummary | None]:
-            book = self._node.credit_book()
-            publisher = self._node.publisher
-            summary = None if publisher is None else publisher.summary(status, "", is_leaving=is_leaving)
-            return book.people(), book.hidden.ids, summary
-
-        return self._thread.call(read)
 
     def _leave_outages_to_caller(self) -> None:
         """Keep the log from saying that no relay answers."""

@@ -19,7 +19,7 @@ from geo_diloco.node.api.thread import NodeThread
 from geo_diloco.node.control.quota import check_quota, wait_for_quota, watch_quota
 from geo_diloco.node.control.supervisor import PeerSupervisor
 from geo_diloco.node.folder.person import person_in
-from geo_diloco.node.folder.rundir import STANDBY_FOLDER, RunDir, disk_failure, disk_failures
+from geo_diloco.node.folder.rundir import STANDBY_FOLDER, RunDir, disk_failure, disk_failures, quota_path
 from geo_diloco.node.handlers.learner import LearnerHandler
 from geo_diloco.node.resources.disk import keeps_history
 from geo_diloco.node.roles.outbound import InitialState, OutboundLauncher, OutboundNode
@@ -67,7 +67,7 @@ class PeerSession:
         with suppress(OSError):
             person_in(invite.run)  # refuses a malformed key before any wait or download
         control = self.supervisor.control
-        waiting = wait_for_quota(Quota(self.run_dir.quota, config.quota), control, self.log)
+        waiting = wait_for_quota(Quota(quota_path(self.run_dir), config.quota), control, self.log)
         self.thread.wait(waiting, check=self.check)
         self._quota = config.quota
 

@@ -203,9 +203,9 @@ class CreditBook:
 
     # ---- what readers get
 
-    def people(self) -> list[PersonRow]:
-        """Return everybody, in the order of their ranks."""
-        return [self._row_of(person) for person in self._ranking.first(len(self._weighted))]
+    def people(self, count: int = 0) -> list[PersonRow]:
+        """Return everybody, or the first `count`, in the order of their ranks."""
+        return [self._row_of(person) for person in self._ranking.first(count or len(self._weighted))]
 
     def ids_named(self, name: str) -> set[str]:
         """Return the ids of the people who have this name, even if it is hidden."""

@@ -64,7 +64,10 @@ PEER_FILES = (
     *("relays.signed", "chain-archive.jsonl", "corpus-copy-[0-9]", "corpus-copy-[0-9][0-9]"),
 )
 """The files that a peer writes besides those in `RunDir`. Any other file belongs to the user."""
-_MEMBER_FILES = ("group-bases", "group-invite.txt", "group-member.key", "group-run-*", "group-settings.toml")
+MEMBER_RUN_PREFIX = "group-run-"
+_MEMBER_FILES = (
+    *("group-bases", "group-invite.txt", "group-member.key", "group-quota*.json", "group-run-*", "group-settings.toml"),
+)
 """The files of a group's member, which outlast each run."""
 _IGNORE_FILE = ".gitignore"
 _IGNORE_HEADER = b"# Written by geo-diloco, to keep this peer's keys and state out of git.\n"
@@ -242,6 +245,14 @@ class RunDir:
             self._lock_fd = -1
 
 
+def quota_path(folder: RunDir) -> Path:
+    """Return the file with today's traffic. That of a group's member is outside the folder, and outlasts the run."""
+    for run in (folder.root, folder.root.parent):
+        if run.name.startswith(MEMBER_RUN_PREFIX):
+            return run.with_name("-".join(("group-quota", *folder.root.relative_to(run).parts)) + ".json")
+    return folder.quota
+
+
 def serving_folder(root: Path) -> RunDir:
     """Return the folder of the founder or standby that `root` stands for, or else `root` itself.
 
@@ -294,7 +305,7 @@ def joined_snapshot(run_dir: RunDir) -> Snapshot | None:
     """Return the snapshot that this peer joined with and verified then, or None."""
     try:
         return open_snapshot(Signed.from_line(run_dir.joined.read_bytes()))
-    except (OSError, RemoteProtocolError):
+    except OSError, RemoteProtocolError:
         return None
 
 
@@ -313,7 +324,7 @@ def disk_failures(root: Path) -> Iterator[None]:
     """Convert OSError into RunDirError within the block, except for network errors."""
     try:
         yield
-    except (TimeoutError, ConnectionError):
+    except TimeoutError, ConnectionError:
         raise
     except OSError as exc:
         raise disk_failure(root, exc) from exc
@@ -411,7 +422,7 @@ def check_joinable_folder(folder: RunDir, run: RunId) -> None:
         return
     except OSError as exc:
         raise disk_failure(folder.root, exc) from exc
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return  # a damaged manifest is downloaded again
     held = run_id_from_bytes(manifest)
     if held != run:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import secrets
+from contextlib import suppress
 from pathlib import Path
 
 from blake3 import blake3
@@ -12,14 +13,15 @@ from geo_diloco.errors import BackupError, BlobError, ConfigError
 from geo_diloco.manifest import RunId
 from geo_diloco.node.backup.location import BackupLocation
 from geo_diloco.node.backup.repository import BackupRepository
-from geo_diloco.runtime.wire.published import PAGE_FILE, SUMMARY_FILE, part_name
+from geo_diloco.runtime.wire.published import GROUP_FILE, PAGE_FILE, PEOPLE_FILE, SUMMARY_FILE, part_name
 
 FILES = "files"
 """The folder of the run's named files and its corpus, which never change."""
 STATE = "state"
 """The folder of the weights and the updates, which soon go out of use."""
 _MARK_PREFIX = "geo-diloco-published-"
-_PAGE_TYPES = {PAGE_FILE: "text/html; charset=utf-8", SUMMARY_FILE: "application/json"}
+_HTML = "text/html; charset=utf-8"
+_PAGE_TYPES = {PAGE_FILE: _HTML, PEOPLE_FILE: _HTML, SUMMARY_FILE: "application/json", GROUP_FILE: "application/json"}
 
 
 def check_settings(config: PeerConfig, public_url: str, run_folder: Path | None) -> None:
@@ -99,6 +101,12 @@ class PublicLocation:
     def write_page(self, files: dict[str, str]) -> None:
         for name, text in files.items():
             self._store.write(name, text.encode(), content_type=_PAGE_TYPES[name], cached_s=15)
+
+    def read_page(self, name: str) -> bytes:
+        """Return nothing if the file is missing."""
+        with suppress(BlobError):
+            return self._store.read(name)
+        return b""
 
     def delete_page(self) -> None:
         for name in _PAGE_TYPES:

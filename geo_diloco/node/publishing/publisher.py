@@ -18,9 +18,16 @@ from geo_diloco.common.retry import Backoff, at_most
 from geo_diloco.config import PeerConfig
 from geo_diloco.errors import BackupError, BlobError, RemoteProtocolError, TransferError
 from geo_diloco.monitoring.public_page.render import page_files
-from geo_diloco.monitoring.public_page.summary import PublicSummary, VolunteerNeeds, summarize
+from geo_diloco.monitoring.public_page.summary import (
+    PEOPLE_LISTED,
+    PublicSummary,
+    VolunteerNeeds,
+    public_people,
+    summarize,
+)
 from geo_diloco.node.backup.location import BackupUnavailable, off_loop
 from geo_diloco.node.context import NodeContext
+from geo_diloco.node.folder.credit import CreditBook
 from geo_diloco.node.folder.finished import mark_page, unfinished_page_advice
 from geo_diloco.node.publishing.blobs import BlobKind, PublishedBlobs
 from geo_diloco.node.publishing.location import PublicLocation, check_settings
@@ -93,12 +100,18 @@ class Publisher:
     """Runs on the event loop, and writes on other threads."""
 
     def __init__(
-        self, ctx: NodeContext, core: PeerMachine, transfers: TransferContext, status: Callable[[], dict[str, Any]]
+        self,
+        ctx: NodeContext,
+        core: PeerMachine,
+        transfers: TransferContext,
+        status: Callable[[], dict[str, Any]],
+        credit_book: Callable[[], CreditBook],
     ) -> None:
         self._ctx = ctx
         self._core = core
         self._transfers = transfers
         self._status = status
+        self._credit_book = credit_book
         self._location = PublicLocation(ctx.config.publish)
         self._blobs: PublishedBlobs | None = None
         self._failure: BackupError | None = None
@@ -112,7 +125,7 @@ class Publisher:
         self.is_closing = False
 
     def status(self) -> PublishingInfo:
-        is_responsible = self._is_responsible()
+        is_responsible = self.is_responsible()
         return PublishingInfo(
             url=self._ctx.public_url,
             problem=("it takes no files" if self._failure else self._unreadable) if is_responsible else "",
@@ -120,7 +133,7 @@ class Publisher:
             uploaded_bytes=self._uploaded,
         )
 
-    def _is_responsible(self) -> bool:
+    def is_responsible(self) -> bool:
         """After the end nobody serves, so it falls to the last syncer, and to a founder that is started again."""
         core = self._core
         if core.ledger.finished is None or core.serves:
@@ -163,7 +176,7 @@ class Publisher:
 
     async def run(self) -> None:
         while True:
-            if self._is_responsible():
+            if self.is_responsible():
                 await self._publish()
             await asyncio.sleep(POLL_S)
 
@@ -183,7 +196,7 @@ class Publisher:
             async with asyncio.TaskGroup() as group:
                 tasks.append(group.create_task(self._keep_blobs(blobs)))
                 tasks.append(group.create_task(self._keep_page()))
-                while self._is_responsible() and blobs.is_private == self._ctx.access.is_private:  # noqa: ASYNC110
+                while self.is_responsible() and blobs.is_private == self._ctx.access.is_private:  # noqa: ASYNC110
                     await asyncio.sleep(POLL_S)
                 for task in tasks:
                     task.cancel()
@@ -263,6 +276,8 @@ class Publisher:
         has_roles = bool(ctx.policy.current.token_key)  # otherwise a stranger could become the syncer
         invite = public_invite(self.invite).to_string() if self.invite is not None and has_roles else ""
         summary = self.summary(RunStatus.parse(self._status()), invite, is_leaving=is_leaving)
+        others = public_people(self._credit_book().people(PEOPLE_LISTED))[len(summary.leaders) :]
+        summary = replace(summary, others=others)
         await off_loop(lambda: self._location.write_page(page_files(summary)))
         mark_page(ctx.run_dir, is_open=summary.state != "finished")
 
@@ -303,7 +318,7 @@ class Publisher:
 
     async def close(self) -> None:
         """Leave a last page that says how the run ended, or that it waits. The node's tasks must have stopped."""
-        if not self._is_responsible():
+        if not self.is_responsible():
             return
         self.is_closing = True
         with suppress(BackupError):

@@ -231,7 +231,9 @@ class ListeningNode(Node):
                 ctx, self.core, self.keeper, self.compactor, self.locator, endpoints.credit.book
             )
         self.credit_book = endpoints.credit.book
-        self.publisher = Publisher(ctx, self.core, transfers, self.status) if ctx.config.publish else None
+        self.publisher = (
+            Publisher(ctx, self.core, transfers, self.status, self.credit_book) if ctx.config.publish else None
+        )
         self._interpret(
             {
                 **self.syncer.interpreters(),

@@ -13,6 +13,8 @@ PUBLISHED_HEADER = "X-Published"
 """The response header by which a server says that the run has a public location."""
 PAGE_FILE = "index.html"
 SUMMARY_FILE = "run.json"
+PEOPLE_FILE = "people.html"
+GROUP_FILE = "group.json"
 SUMMARY_BYTES_MAX = 1 << 20
 OFFER_HEAD_BYTES_MAX = 1024
 
@@ -45,7 +47,7 @@ class PublishedBlob:
             key = CacheKey.from_bytes(bytes.fromhex(head["key"])) if "key" in head else None
             if is_web_url(head["url"]):
                 return cls(head["url"], index, key)
-        except (ValueError, TypeError, KeyError, RecursionError):
+        except ValueError, TypeError, KeyError, RecursionError:
             pass
         raise RemoteProtocolError("the server names no valid URL for a published blob")
 
@@ -55,5 +57,5 @@ def is_end_of(run: str, summary: bytes) -> bool:
     try:
         fields = json.loads(summary)
         return bool(fields["run"] == run and fields["state"] == "finished")
-    except (ValueError, TypeError, KeyError, RecursionError):
+    except ValueError, TypeError, KeyError, RecursionError:
         return False

@@ -43,7 +43,7 @@ def add_credit(to: Path, folder: RunDir, manifest: RunManifest, log: EventLog) -
     write_stages(to, stages)
     if len(stages) > 1:
         add_stages(to, stages)
-    everybody = everybody_in(stages)
+    everybody = everybody_in(each.people for each in stages)
     if any(len(stage.people) > 1 for stage in stages) or any(name for _, name, _, _ in everybody):
         add_contributors(to, everybody, unit=unit)
 

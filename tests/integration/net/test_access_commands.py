@@ -45,6 +45,7 @@ def test_revocation_and_rotation_outlast_the_founder(owner: Owner) -> None:
         guest = owner("invite", "--name", "Zoë", "--expires", "7d")["invite"]
         with pytest.raises(RefusedError, match="revoked"):
             owner.train(guest, "learner", revoke_learner)
+        assert [each["has_left"] for each in founder.status()["learners"]] == [True]
         until(lambda: founder.status()["election"]["standbys"])
         rotated = owner("rotate-token")
         assert [each["peer"] for each in rotated["kept"]] == [standby.info.peer]

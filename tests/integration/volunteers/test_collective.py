@@ -7,9 +7,8 @@ import re
 import shlex
 import shutil
 import signal
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 
-import psutil
 import pytest
 
 from benchmarks.support.bucket import S3_VARIABLES, Nginx, SeaweedFS
@@ -60,21 +59,6 @@ class Collective(Peers):
 
     def credit(self):
         return {each["name"]: each["tokens"] for each in self.page().get("leaders", ()) if each["tokens"]}
-
-    @contextmanager
-    def asleep(self, name):
-        member = psutil.Process(self.processes[name].pid)
-        member.suspend()
-        machine = [member, *member.children(recursive=True)]
-        assert len(machine) > 1, "its learner must sleep too"
-        try:
-            for each in machine:
-                each.suspend()
-            yield
-        finally:
-            for each in reversed(machine):
-                with suppress(psutil.NoSuchProcess):
-                    each.resume()
 
 
 def write_inputs(root):
@@ -145,6 +129,8 @@ def test_the_same_volunteers_pretrain_and_teach_the_model_to_chat(run, tmp_path)
         for name in ("bob", "cyd"):
             assert run.press_ctrl_c(name) == 0
             assert "Traceback" not in run.log(name)
+        run.complete("close", "group close friends")
+        assert run.page() == last | {"invite": ""}
 
     with (tmp_path / "our-model/contributors.csv").open() as file:
         exported = {(row["id"], row["name"], int(row["tokens"])) for row in csv.DictReader(file)}
@@ -175,12 +161,16 @@ def test_volunteers_wait_for_a_place_stay_hidden_and_train_with_a_trusted_member
         run.complete("hide", "access pretraining --hide-name ada")
 
         address = "--announce", "127.0.0.1", "--port", free_port(), "--name", "second"
+        address += "--publish", run.words["s3://BUCKET/friends"], "--public-url", run.url
         run.begin("second", "join", invites["members_invite"], *address, "--pace", 200, machine="second")
         run.wait(lambda: "is waiting for runs" in run.log("second"), "the member")
         run.complete("trust", "group trust friends second")
         assert "no members of friends match" in run.complete("trust", "group trust friends bob", status=2)
         run.complete("owner", "start run.toml --group friends --run-dir more --detach")
         run.wait(lambda: "to the syncer second" in run.log("bob"), "the volunteer to follow the member")
+        detached = run.credit()
+        run.wait(lambda: run.credit()["bob"] > detached["bob"], "the member to update the page")
+        assert (len(run.page()["stages"]), run.credit()[""]) == (1, pretrained["ada"])
         left = run.credit()
         run.begin("owner", "start more")
         run.wait(lambda: run.credit()["bob"] > left["bob"], "the page of the owner that is back")

@@ -5,7 +5,6 @@ import shutil
 import signal
 from contextlib import contextmanager, suppress
 
-import psutil
 import pytest
 
 from benchmarks.support.bucket import S3_VARIABLES, Nginx, SeaweedFS
@@ -159,16 +158,9 @@ def test_machines_that_sleep_through_the_end_are_told(tmp_path):
         run.wait_trained("ada")
         run.learner("bob", invite)
         run.wait(lambda: "waiting list" in run.log("bob"), "bob to wait")
-        parents = [psutil.Process(run.processes[name].pid) for name in ("ada", "bob")]
-        sleepers = [each for parent in parents for each in (parent, *parent.children(recursive=True))]
-        try:
-            for each in sleepers:
-                each.suspend()
+        with run.asleep("ada"), run.asleep("bob"):
             run.run("finish", "finish", tmp_path / "founder")
             run.wait(lambda: run.page()["state"] == "finished", "the last page")
             run.stop("founder")
-        finally:
-            for each in sleepers:
-                each.resume()
         assert [run.ended(name) for name in ("ada", "bob")] == [0, 0]
         assert all(f"its result is at {run.url}/index.html" in run.log(name) for name in ("ada", "bob"))

@@ -3,14 +3,18 @@
 import re
 import shutil
 import subprocess
+from contextlib import nullcontext
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 from urllib.error import HTTPError
 
 import pytest
+from typer.testing import CliRunner
 
 from geo_diloco import found
 from geo_diloco.cli import init, start
+from geo_diloco.cli.app import app
 from geo_diloco.cli.monitor.dashboard import DASHBOARD_FILE
 from geo_diloco.config import default_root, load_manifest
 from geo_diloco.config.manifests import template_text
@@ -138,3 +142,21 @@ def test_a_run_from_any_earlier_run_is_private(admission, monkeypatch):
     monkeypatch.setattr(plan, "_recipe_plan", lambda *_: plan.RunPlan(manifest=MANIFEST, to_toml=template_text))
     init.init(from_run="earlier", device="cpu")
     assert load_manifest(Path("run.toml")).admission == "token"
+
+
+def test_start_remembers_its_dashboard_until_it_is_turned_off(monkeypatch):
+    ours = folder(Path("ours")).absolute()
+    asked = []
+
+    def optional_dashboard(enabled, listen):
+        asked.append((enabled, listen))
+        page = SimpleNamespace(listen=listen or "", watch_on_demand=lambda folder: None)
+        return nullcontext(page if enabled or listen else None)
+
+    monkeypatch.setattr(start, "optional_dashboard", optional_dashboard)
+    monkeypatch.setattr(start, "_group_for", lambda *_, **__: "lab")
+    ready = SimpleNamespace(run_dir=ours)
+    monkeypatch.setattr(start, "serve_to_group", lambda source, group, settings, on_ready, **_: on_ready(ready))
+    for flags in ("--dashboard", "", "--dashboard-listen 8123", "", "--no-dashboard", ""):
+        assert CliRunner().invoke(app, ["start", str(ours), *flags.split()], catch_exceptions=False).exit_code == 0
+    assert asked[1::2] == [(True, None), (True, "8123"), (False, None)]

@@ -413,3 +413,11 @@ def test_a_due_fragment_sets_no_deadline_without_live_learners() -> None:
     syncer = syncing.core._syncer
     assert syncer is not None
     assert syncer.deadline == syncing.now + AWAY_MS, "the clock has passed the fragment's turn, and stands still"
+
+
+def test_the_status_tells_a_full_disk_from_other_pauses():
+    syncing = Syncing.founding()
+    syncing.join()
+    for is_disk_full, code in ((True, "paused_for_disk"), (False, "paused")):
+        syncing.hear(replace(progress(1), activity="paused", is_disk_full=is_disk_full))
+        assert syncing.core.status(syncing.now).learners[0].doing.code == code

@@ -53,7 +53,7 @@ def test_a_later_stage_keeps_the_earlier_one_and_its_people(tmp_path):
 
 def test_a_name_that_is_hidden_in_a_later_stage_stays_hidden():
     stage = Stage(name="", run="", method="", amount="", data="", people=[("ab", "Rude", 5, 1)])
-    assert everybody_in([stage, stage.model_copy(update={"people": [("ab", "", 2, 1)]})]) == [("ab", "", 7, 1)]
+    assert everybody_in([stage.people, [("ab", "", 2, 1)]]) == [("ab", "", 7, 1)]
 
 
 def test_a_damaged_record_is_refused_before_the_run_starts(tmp_path):
