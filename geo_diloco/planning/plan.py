@@ -165,14 +165,14 @@ def _check_size(request: RunRequest) -> None:
 
 
 def sources_of(request: RunRequest) -> list[FileList]:
-    """List the data of a request that names a model. Raises UserError."""
+    """List enough of the data to train a tokenizer on, for a request that names a model. Raises UserError."""
     from geo_diloco.data.sources.advice import DataAdvice
     from geo_diloco.models.pretrained import resolve_manifest
     from geo_diloco.planning.recipes.recipe import list_sources
 
     changes = {"model": _model_keys(request), "data": data_keys(request) | {"tokenizer": request.model}}
     manifest = resolve_manifest(config.changed_manifest(RunManifest(), changes, source="init"))
-    return list_sources(manifest, lambda text: None, DataAdvice())[1]
+    return list_sources(manifest, lambda text: None, DataAdvice(wants_sample=True))[1]
 
 
 def _tokens_of(request: RunRequest) -> int | None:

@@ -57,6 +57,8 @@ class DataAdvice:
     """`init` also completes the descriptions that it will write down."""
     allows_chats: bool = False
     """Outside `init`, whether the source could be chats, and nobody has called it plain text."""
+    wants_sample: bool = False
+    """Whether a sample of a large source's text files will do. Checking each file takes most of a listing's time."""
     doubts: list[Doubt] = field(default_factory=list)
     sample: RowSample = field(default_factory=lambda: RowSample([]))
     """From the table that was opened last."""

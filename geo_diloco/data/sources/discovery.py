@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import random
 import re
 from collections import Counter
 from collections.abc import Callable, Iterable
@@ -29,6 +30,8 @@ from geo_diloco.manifest import DataSpec
 _SAMPLE_ABOVE = 64
 _SAMPLE_FILES = 16
 _DOCUMENT_SHARE_MIN = 0.05
+SAMPLED_TEXTS = 1000
+SAMPLED_BYTES = 64 << 20
 
 
 def discover(
@@ -65,6 +68,8 @@ def discover(
             train, heldout = _select(context, files, pattern)
         excluded = frozenset(spec.exclude or ())
         train = [file for file in train if file.path not in excluded]
+        if advice is not None and advice.wants_sample:
+            train = _sampled(train)
         try:
             train, heldout = _resolve(context, train), _resolve(context, heldout)
         except DataRefusal as refusal:
@@ -83,6 +88,14 @@ def discover(
         _check_filtered(location, train, pattern)
     doubt_plain_text(context, train)
     return Corpus(location.root, train, heldout, notes.lines())
+
+
+def _sampled(files: list[DataFile]) -> list[DataFile]:
+    """Of a source that has only text files, draw at least `SAMPLED_TEXTS`, with about `SAMPLED_BYTES` or more."""
+    if any(parse_name(file.path).format != "text" for file in files):
+        return files
+    count = max(SAMPLED_TEXTS, len(files) * SAMPLED_BYTES // max(1, sum(file.extent for file in files)))
+    return [files[index] for index in sorted(random.Random(0).sample(range(len(files)), min(count, len(files))))]
 
 
 def holds_token_files(spec: DataSpec) -> bool:

@@ -3,6 +3,7 @@
 import ast
 import json
 import subprocess
+from collections import Counter
 from pathlib import Path
 
 import numpy as np
@@ -13,6 +14,7 @@ from typer.testing import CliRunner
 
 from geo_diloco.cli.app import app
 from geo_diloco.config import load_manifest
+from geo_diloco.data.sources import discovery
 from geo_diloco.errors import ConfigError, DataError
 from geo_diloco.models.gguf import fetch
 from geo_diloco.models.gguf.converter import GGUF_FILE, GgufConverter
@@ -98,3 +100,13 @@ def test_llama_cpp_reads_text_as_transformers_does(tmp_path):
     words = ["llama-tokenize", "-m", Path("run-1M", GGUF_FILE), "--ids", "--no-escape", "--stdin"]
     ids = subprocess.run(words, input=text, capture_output=True, text=True, check=True).stdout
     assert ast.literal_eval(ids) == AutoTokenizer.from_pretrained("run-1M").encode(text)
+
+
+def test_only_a_sample_of_a_large_corpus_is_checked_twice(monkeypatch):
+    probed = Counter()
+    probe = discovery.probe
+    monkeypatch.setattr(discovery, "probe", lambda context, file: probed.update([file.path]) or probe(context, file))
+    monkeypatch.setattr(discovery, "SAMPLED_TEXTS", 5)
+    monkeypatch.setattr(discovery, "SAMPLED_BYTES", 1)
+    assert "30 documents" in init("--size", "1M").output
+    assert Counter(probed.values()) == {1: 25, 2: 5}
