@@ -123,7 +123,7 @@ def send_amendment(run: OwnedRun, propose: Propose, *, wait: bool, limit_s: floa
 
 
 async def _send(run: OwnedRun, propose: Propose, *, wait: bool, limit_s: float | None) -> dict[str, Any]:
-    async with open_finder(run) as finder:
+    async with open_finder(run, is_lazy=True) as finder:
         syncer = await wait_syncer(finder, limit_s=limit_s)
         finder.check_owner(run.identity)
         status = await _newest_status(finder, syncer)

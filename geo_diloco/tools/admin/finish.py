@@ -135,7 +135,7 @@ def _check_can_cool(status: RunStatus, manifest: RunManifest) -> None:
 
 async def _wait_finished(run: OwnedRun) -> RunStatus:
     """Wait for as long as a syncer answers, since it limits the closing round's time itself."""
-    async with open_finder(run) as finder:
+    async with open_finder(run, is_lazy=True) as finder:
         answered_at = time.monotonic()
         while time.monotonic() - answered_at < finder.scaled(DURABLE_S):
             if syncer := await finder.syncer():

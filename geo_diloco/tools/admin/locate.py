@@ -76,6 +76,9 @@ class PeerFinder:
         self._failures: dict[str, str] = {}
         self._refusal = ""
         self._is_findable = True
+        self.needs_directory = asyncio.Event()
+        """While this is clear, `discovering` does not open the DHT."""
+        self.needs_directory.set()
 
     def learn(self, address: str, peer: PeerId | None = None) -> None:
         """Add an address to the candidates, unless it is malformed."""
@@ -157,6 +160,7 @@ class PeerFinder:
         self._is_findable = is_findable(self.invite, known)
         for address in (*known.addresses, *self.invite.contacts):
             self.learn(address)
+        await self.needs_directory.wait()
         try:
             async with visited_directory(self.invite, known) as directory:
                 while True:

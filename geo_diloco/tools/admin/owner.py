@@ -328,6 +328,8 @@ class VerifyingFinder(PeerFinder):
         results = [(each, task.result()) for each, task in zip(claims, tasks, strict=True)]
         verified = [each for each, claim_error in results if claim_error is None]
         named = [each for each, claim_error in results if isinstance(claim_error, KeyNotProven)]
+        if not verified:
+            self.needs_directory.set()
         return max(verified or named, key=lambda each: each.status.term, default=None)
 
     async def claim_error(self, found: LocatedPeer) -> ClaimError | None:
@@ -385,9 +387,10 @@ def _in_range(*values: int) -> bool:
 
 
 @asynccontextmanager
-async def open_finder(run: OwnedRun, *, uses_dht: bool = True) -> AsyncIterator[VerifyingFinder]:
+async def open_finder(run: OwnedRun, *, uses_dht: bool = True, is_lazy: bool = False) -> AsyncIterator[VerifyingFinder]:
     """Open a session signed by the owner, and yield a finder that searches in the background.
 
+    One that `is_lazy` opens the DHT only once it has missed the syncer. The process must wait for that to import torch.
     Raises WireMismatch if the folder's own peer runs with another wire version, as it may after an upgrade.
     """
     trusted = [run.local_url, *map(url_from_address, run.invite.contacts)]
@@ -396,6 +399,8 @@ async def open_finder(run: OwnedRun, *, uses_dht: bool = True) -> AsyncIterator[
             async with at_most(ANSWER_S):
                 await check_wire_version(session, run.local_url, run.run)
         finder = VerifyingFinder(run, session)
+        if is_lazy:
+            finder.needs_directory.clear()
         async with finder.discovering(run.known, after_s=DIRECTORY_S if uses_dht else math.inf):
             yield finder
 

@@ -124,13 +124,13 @@ def keep_snapshot(run_dir: Path, *, key: Path | None) -> str:
 
 
 async def _full_servers(run: OwnedRun) -> list[str]:
-    async with open_finder(run) as finder:
+    async with open_finder(run, is_lazy=True) as finder:
         await wait_syncer(finder)
         return [server_name(server) for room, server in await servers_by_room(finder) if not room]
 
 
 async def _syncers_status(run: OwnedRun) -> RunStatus:
-    async with open_finder(run) as finder:
+    async with open_finder(run, is_lazy=True) as finder:
         return (await wait_syncer(finder)).status
 
 
@@ -154,8 +154,10 @@ async def wait_kept_anywhere(run: OwnedRun, mark: int) -> None:
         return any(mark in each.marks for each in records) or None
 
     deadline = time.monotonic() + KEEP_S
-    async with open_finder(run) as finder:
+    async with open_finder(run, is_lazy=True) as finder:
         while not await finder.first(has_snapshot):
+            if not servers:
+                finder.needs_directory.set()
             refusals = [each for each in servers.values() if each.refused == mark]
             is_late = time.monotonic() > deadline
             if refusals and (is_late or len(refusals) == len(servers)):

@@ -14,7 +14,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from geo_diloco.common.observability import Counters
-from geo_diloco.errors import ConfigError, InviteError, ManifestError, RemoteProtocolError, RunDirError
+from geo_diloco.errors import ConfigError, DirectoryError, InviteError, ManifestError, RemoteProtocolError, RunDirError
 from geo_diloco.manifest import CodecSpec, PeerId, RunId, RunManifest
 from geo_diloco.manifest.codec_defaults import SPARSE_DOWN, SPARSE_ETA, SPARSE_UP, fallbacks
 from geo_diloco.protocol.amendments import Changes
@@ -26,7 +26,7 @@ from geo_diloco.runtime.wire.status import OfferInfo, RunStatus, build_status, r
 from geo_diloco.runtime.wire.urls import address_from_url
 from geo_diloco.tools.admin import handover, locate, owner
 from geo_diloco.tools.admin import reform as reforming
-from geo_diloco.tools.admin.amend import _parse_settings, _warnings, parse_proposal
+from geo_diloco.tools.admin.amend import _parse_settings, _warnings, parse_proposal, send_amendment
 from geo_diloco.tools.admin.handover import _successor, hand_over
 from geo_diloco.tools.admin.owner import _checked_status, load_owned_run, open_finder, wait_syncer
 from geo_diloco.tools.admin.reform import ALL_LIVE, PeerReport, ReformPlan, _make_plan, _online_peers, _syncer_claim
@@ -489,3 +489,29 @@ def test_hand_over_names_the_new_syncer(monkeypatch: pytest.MonkeyPatch) -> None
     unused: Any = None
     message = asyncio.run(handover._wait_handed_over(unused, "u", "handing over", 60.0, 30.0))
     assert message == "handed over: dddddddd serves at d:1"
+
+
+@pytest.mark.parametrize("role", ["syncer", "follower"])
+def test_an_amendment_opens_the_dht_only_if_it_misses_the_syncer(role, tmp_path, monkeypatch):
+    class Done(Exception):
+        pass
+
+    async def slowly_find(finder):
+        for _ in range(2):
+            await finder.syncer()
+            for _ in range(10):
+                await asyncio.sleep(0)
+        raise Done
+
+    directory = Mock(side_effect=DirectoryError("none"))
+    found = locate.LocatedPeer(url="", status=RunStatus(role=role))
+    monkeypatch.setattr(locate, "visited_directory", directory)
+    monkeypatch.setattr(owner, "DIRECTORY_S", 0)
+    monkeypatch.setattr(owner.VerifyingFinder, "answers", AsyncMock(return_value=[found]))
+    monkeypatch.setattr(owner.VerifyingFinder, "claim_error", AsyncMock(return_value=None))
+    monkeypatch.setattr("geo_diloco.tools.admin.amend.wait_syncer", lambda finder, limit_s: slowly_find(finder))
+    Identity.load_or_create(tmp_path / "key.pem")
+    invite = Invite(run=samples.RUN, bootstraps=("/ip4/127.0.0.1/tcp/1/p2p/Qm1",))
+    with pytest.raises(Done):
+        send_amendment(load_owned_run(invite.to_string(), tmp_path / "key.pem"), None, wait=True, limit_s=None)
+    assert directory.called == (role != "syncer")
