@@ -37,18 +37,15 @@ def page_files(summary: PublicSummary) -> dict[str, str]:
     script = _source("page.js")
     commands = join_commands(summary.invite) if summary.invite else {}
     common = {"run": summary, "style": _source("page.css"), "people_file": PEOPLE_FILE, "page_file": PAGE_FILE}
-    page = (
-        _templates()
-        .get_template("page.html")
-        .render(
-            common,
-            chart=_chart(summary.curve),
-            size=CHART_SIZE,
-            commands={label: line.removesuffix(NAME_FLAG) for label, line in commands.items()},
-            updated=time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(summary.updated_at)),
-            script=script,
-            script_digest=base64.b64encode(hashlib.sha256(script.encode()).digest()).decode(),
-        )
+    template = _templates().get_template("page.html")
+    page = template.render(
+        common,
+        chart=_chart(summary.curve),
+        size=CHART_SIZE,
+        commands={label: line.removesuffix(NAME_FLAG) for label, line in commands.items()},
+        updated=time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(summary.updated_at)),
+        script=script,
+        script_digest=base64.b64encode(hashlib.sha256(script.encode()).digest()).decode(),
     )
     people = _templates().get_template("people.html").render(common)
     figures = asdict(replace(summary, others=()))

@@ -195,7 +195,7 @@ def read_ports(run_dir: RunDir) -> Ports:
             peer=str(given.get("peer", "")),
         )
         return ports if 0 <= ports.http < 65536 and 0 <= ports.dht < 65536 else Ports()
-    except OSError, ValueError, KeyError, TypeError, OverflowError, RecursionError:
+    except (OSError, ValueError, KeyError, TypeError, OverflowError, RecursionError):
         return Ports()
 
 

@@ -305,7 +305,7 @@ def joined_snapshot(run_dir: RunDir) -> Snapshot | None:
     """Return the snapshot that this peer joined with and verified then, or None."""
     try:
         return open_snapshot(Signed.from_line(run_dir.joined.read_bytes()))
-    except OSError, RemoteProtocolError:
+    except (OSError, RemoteProtocolError):
         return None
 
 
@@ -324,7 +324,7 @@ def disk_failures(root: Path) -> Iterator[None]:
     """Convert OSError into RunDirError within the block, except for network errors."""
     try:
         yield
-    except TimeoutError, ConnectionError:
+    except (TimeoutError, ConnectionError):
         raise
     except OSError as exc:
         raise disk_failure(root, exc) from exc
@@ -422,7 +422,7 @@ def check_joinable_folder(folder: RunDir, run: RunId) -> None:
         return
     except OSError as exc:
         raise disk_failure(folder.root, exc) from exc
-    except ValueError, RecursionError:
+    except (ValueError, RecursionError):
         return  # a damaged manifest is downloaded again
     held = run_id_from_bytes(manifest)
     if held != run:

@@ -58,7 +58,7 @@ class AdmissionKeeper:
             return PlaceList.model_validate_json(system.read_file(self._path, PLACE_LIST_BYTES_MAX))
         except FileNotFoundError:
             return PlaceList()
-        except OSError, ValueError:
+        except (OSError, ValueError):
             text = f"{self._path} is unreadable; unless a standby has a copy, invites count their machines afresh"
             self._ctx.log.note("places", text, level="warning")
             return PlaceList()

@@ -47,7 +47,7 @@ class PublishedBlob:
             key = CacheKey.from_bytes(bytes.fromhex(head["key"])) if "key" in head else None
             if is_web_url(head["url"]):
                 return cls(head["url"], index, key)
-        except ValueError, TypeError, KeyError, RecursionError:
+        except (ValueError, TypeError, KeyError, RecursionError):
             pass
         raise RemoteProtocolError("the server names no valid URL for a published blob")
 
@@ -57,5 +57,5 @@ def is_end_of(run: str, summary: bytes) -> bool:
     try:
         fields = json.loads(summary)
         return bool(fields["run"] == run and fields["state"] == "finished")
-    except ValueError, TypeError, KeyError, RecursionError:
+    except (ValueError, TypeError, KeyError, RecursionError):
         return False

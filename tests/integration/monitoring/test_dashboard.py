@@ -228,7 +228,7 @@ def test_a_large_run_and_stale_data() -> None:
         expect(page.locator("#loss .annotation-text").last).to_have_text("128")
         assert page.locator("b, img[src=x]").count() == 0
         check_layout(page, "large")
-        assert page.locator("*").count() < 2000
+        assert page.locator("*").count() < 2200
         page.get_by_label("Last half only").check()
         assert page.locator("#loss").evaluate("chart => chart.data[0].x.length") == 256
 

@@ -134,7 +134,8 @@ def test_equal_learners_split_the_step_before_the_first_merge(count, batch_size,
     monkeypatch.setattr("geo_diloco.sim.protocol.training.tokens_in_step", lambda step: STEP_TOKENS * batch_size // 8)
     run.go(3)
     shown = status_text(run.status().model_dump())
-    assert f"plan: steps of {batch_size} sequences (the manifest has 8)" in shown
+    amount = "one sequence" if batch_size == 1 else f"{batch_size} sequences"
+    assert f"plan: steps of {amount} (the manifest has 8)" in shown
     assert "the plan wants" not in shown
 
 
