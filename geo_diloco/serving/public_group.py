@@ -11,11 +11,10 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from pydantic import BaseModel, ValidationError
-
 from geo_diloco.common.public_url import url_of_run
 from geo_diloco.errors import BackupError, RunDirError, SlowError
 from geo_diloco.groups.folder import GroupFolder, StageRecord
+from geo_diloco.groups.history import GroupHistory
 from geo_diloco.groups.host import GroupHost
 from geo_diloco.manifest import PeerId, RunId
 from geo_diloco.models.stages import everybody_in
@@ -55,17 +54,6 @@ def volunteers_row(status: RunStatus) -> MachineProgress:
     waiting = f", {status.num_waiting} waiting for a place" if status.num_waiting else ""
     rate = sum(each.tokens_per_s for each in learners)
     return MachineProgress(name="volunteers", state=f"{len(learners)} in the run{waiting}", tokens_per_s=rate)
-
-
-class GroupHistory(BaseModel):
-    """What the group's page adds to that of the current run. It is published, so that a member can keep the page."""
-
-    run: str
-    name: str
-    invite: str
-    stages: tuple[PublicStage, ...]
-    people: list[tuple[str, str, int, int]]
-    """The totals of the other runs."""
 
 
 class _PageWriter:
@@ -209,10 +197,9 @@ class MemberPage:
     def _write(self, summary: PublicSummary, people: list[PersonRow], hidden: Collection[str]) -> None:
         """The owner may have gone on to another run, whose page must stay."""
         location = self._page.location
-        with suppress(ValidationError):  # the group has no page there
-            history = GroupHistory.model_validate_json(location.read_page(GROUP_FILE))
-            if history.run == summary.run:
-                location.write_page(page_files(group_summary(summary, history, people, hidden)))
+        history = GroupHistory.parse(location.read_page(GROUP_FILE))
+        if history is not None and history.run == summary.run:
+            location.write_page(page_files(group_summary(summary, history, people, hidden)))
 
 
 def group_history(group: GroupFolder, stages: Sequence[StageRecord]) -> GroupHistory:

@@ -221,6 +221,7 @@ GROUP = {
     "members": ["--json"],
     "trust": ["--revoke", "--yes"],
     "remove": ["--json", "--yes"],
+    "close": [],
     "leave": ["--yes"],
 }
 ARGUMENTS = {
