@@ -11,4 +11,5 @@ def format_table(rows: Sequence[Mapping[str, Any]], headings: Mapping[str, str],
     lines = [list(headings.values())]
     lines += [[format(v, floats) if isinstance(v := row[key], float) else str(v) for key in headings] for row in rows]
     widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
-    return "\n".join("  ".join(map(str.rjust, line, widths, strict=True)) for line in lines)
+    cells = ([cell.rjust(width) for cell, width in zip(line, widths, strict=True)] for line in lines)
+    return "\n".join(map("  ".join, cells))

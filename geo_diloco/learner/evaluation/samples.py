@@ -118,7 +118,7 @@ class ReportSampler:
         return {
             "commits": commits,
             "answers": texts[: len(own)],
-            "ends": list(map(ends, examples, outputs[: len(own)], strict=True)),
+            "ends": [ends(*each) for each in zip(examples, outputs[: len(own)], strict=True)],
             "general": dict(zip(questions, texts[len(own) :], strict=True)),
             "valid": [is_valid(answer, self.rows.form) for _, answer in checked],
             "right_calls": [is_exact(answer, each.expected) for each, answer in checked if each.is_call],
