@@ -116,6 +116,9 @@ def measure_speed(loop: TunedLoop, corpus: Tensor, seconds: float) -> None:
             steps += 1
         loop.knobs.cpu()  # waits for the device
     turns.report({"tokens_per_s": round(steps * loop.batch.numel() / (time.time() - began))})
+    with turns.profiling():
+        for _ in range(turns.PROFILED_STEPS):
+            loop.replay()
 
 
 def main() -> None:

@@ -70,7 +70,11 @@ class Run:
         first = self._options.warm_steps + SETTLING_STEPS
         self._wait_until(lambda: len(self._steps()) > first)
         time.sleep(self._options.seconds)
-        return self._figures(self._steps()[first:])
+        steps = self._steps()[first:]
+        turns.signal_path("profile").touch()
+        figures = self._figures(steps)
+        self._wait_until(turns.signal_path("kernels").exists)
+        return figures
 
     def measure_loss(self) -> dict[str, object]:
         learners = self._processes[1:]

@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import sys
 import time
+from contextlib import ExitStack
 from typing import Any, TextIO
 
 import psutil
@@ -38,6 +39,17 @@ def watch(log: TextIO, warm_steps: int) -> None:
     train, step = builtin.train, Learner.step
     process = psutil.Process()
     waited_s = 0.0
+    profile = ExitStack()
+    profiled_steps = 0
+
+    def profile_when_asked() -> None:
+        nonlocal profiled_steps
+        if turns.signal_path("profile").exists():
+            if profiled_steps == 0:
+                profile.enter_context(turns.profiling())
+            if profiled_steps == turns.PROFILED_STEPS:
+                profile.close()
+            profiled_steps += 1
 
     def train_in_turn(*arguments: Any) -> Any:
         nonlocal waited_s
@@ -55,6 +67,7 @@ def watch(log: TextIO, warm_steps: int) -> None:
         if learner.num_steps == warm_steps:
             turns.take_turn()
             learner._restart_step_clock()
+        profile_when_asked()
         return should_end
 
     builtin.train = train_in_turn
