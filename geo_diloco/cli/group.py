@@ -152,7 +152,7 @@ def members(
 
 
 def _table(found: Sequence[Mapping[str, Any]]) -> str:
-    from geo_diloco.common.observability import printable
+    from geo_diloco.common.observability import aligned_lines, printable
     from geo_diloco.groups.folder import SHORT_ID
 
     rows = [("ID", "NAME", "DEVICE", "RUNS", "TOKENS", "TRUSTED", "STATE")]
@@ -167,8 +167,7 @@ def _table(found: Sequence[Mapping[str, Any]]) -> str:
         counts = str(each["runs"]), f"{each['tokens']:,}"
         trusted = "yes" if each["trusted"] else "no"
         rows.append((each["id"][:SHORT_ID], each["name"], each["device"], *counts, trusted, state))
-    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    return "\n".join(printable("  ".join(map(str.ljust, row, widths, strict=True)).rstrip()) for row in rows)
+    return "\n".join(map(printable, aligned_lines(rows)))
 
 
 @app.command()

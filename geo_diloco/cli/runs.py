@@ -86,7 +86,7 @@ def runs(as_json: Annotated[bool, typer.Option("--json", help="Print a JSON list
 
 
 def _table(found: list[dict[str, Any]]) -> str:
-    from geo_diloco.common.observability import printable, size_text
+    from geo_diloco.common.observability import aligned_lines, printable, size_text
 
     found = sorted(found, key=lambda each: each["created_at"])
     sets = list(dict.fromkeys(each["heldout_rows"] for each in found if each["heldout_rows"]))
@@ -98,8 +98,7 @@ def _table(found: list[dict[str, Any]]) -> str:
         data = printable(", ".join(each["data"]))[:40]
         amounts = f"{each['progress']:.0%}", size_text(each["bytes"])
         rows.append((*facts, *amounts, date, data, _settings_text(each), printable(_result_text(each, found, sets))))
-    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    lines = ["  ".join(map(str.ljust, row, widths, strict=True)).rstrip() for row in rows]
+    lines = aligned_lines(rows)
     if sum(each["heldout_loss"] is not None for each in found) > 1:
         lines.append("\nCompare losses only between runs with the same test set, which were measured on the same rows.")
     return "\n".join(lines)

@@ -1,5 +1,7 @@
 """Peers that differ in what they send or store must differ in their package version."""
 
+import ast
+
 from geo_diloco.manifest import CORE_REVISION, FORMAT_VERSION, WIRE_VERSION
 from geo_diloco.node.backup.record import BACKUP_VERSION
 from geo_diloco.tape import TAPE_VERSION
@@ -35,3 +37,9 @@ def test_a_changed_format_has_a_new_package_version():
         "backup": BACKUP_VERSION,
     }
     assert list(RELEASES.items())[-1] == (__version__, current), "raise __version__, and append a row to RELEASES"
+
+
+def test_no_call_of_map_needs_python_3_14(sources):
+    """Training also runs on GPU images with Python 3.12, where the syntax can be lowered but a built-in cannot."""
+    calls = [(each.path, node) for each in sources for node in each.nodes if isinstance(node, ast.Call)]
+    assert [(path, call.lineno) for path, call in calls if call.keywords and ast.unparse(call.func) == "map"] == []
