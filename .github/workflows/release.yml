@@ -28,3 +28,13 @@ jobs:
       - name: Make room for two installs of torch with its CUDA libraries
         run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet
       - run: sudo --preserve-env env "PATH=$PATH" .ci/release ${{ matrix.part }}
+
+  tags:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 5
+    steps:
+      - uses: actions/checkout@v7
+        with:
+          persist-credentials: false
+          fetch-depth: 0
+      - run: .ci/tags

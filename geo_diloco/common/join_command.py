@@ -59,8 +59,14 @@ def _own_record() -> str:
 def install_advice(version: str, *, python: str = "") -> str:
     """Say how to install a release from the place that this copy came from, with `python` or else this Python.
 
-    A peer supplies only the version, so it cannot make its users install another package.
+    A peer supplies only the version, so it cannot make its users install another package. `.ci/tags` checks that each
+    release has its tag. A version that is still in development has none.
     """
+    advice = _release_advice(version, python)
+    return f"ask the run's owner for its commit if {version} is not released yet, and otherwise {advice}"
+
+
+def _release_advice(version: str, python: str) -> str:
     pip = f"{python or python_command()} -m pip install"
     source = public_source(_own_record())
     requirement = source.requirement if source else ""

@@ -70,7 +70,7 @@ def test_control_connections_are_refused_for_good_and_the_list_is_bounded(tmp_pa
 @pytest.mark.parametrize(
     ("wire", "version", "said"),
     [
-        (WIRE_VERSION + 1, "7.8.9", r"\); check out the tag v7\.8\.9 .* pip install"),
+        (WIRE_VERSION + 1, "7.8.9", r"\); ask .* if 7\.8\.9 is not released .* the tag v7\.8\.9 .* pip install"),
         (WIRE_VERSION - 1, "0.15.0", r"ask the run's owner to upgrade all its peers .* v0\.15\.0 .* pip install"),
         (WIRE_VERSION + 1, "7.8.9; rm x", r"^the run has another wire version"),
     ],
