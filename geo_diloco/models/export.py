@@ -22,10 +22,10 @@ from geo_diloco import system
 from geo_diloco.common.description import Description
 from geo_diloco.data.chat.prompting import Prompting
 from geo_diloco.data.chat.template import exported_template, read_templates
-from geo_diloco.errors import ConfigError, DataError, LayoutError, ModelError
+from geo_diloco.errors import ConfigError, DataError, ModelError
 from geo_diloco.manifest import ModelSpec, RunManifest
 from geo_diloco.models.base_files import CONFIG, replace_template, write_config, write_tokenizer_files
-from geo_diloco.models.builder import GENERATION_CONFIG, build_model, has_base, load_lora_base, make_config
+from geo_diloco.models.builder import GENERATION_CONFIG, has_base, load_lora_base, make_config
 from geo_diloco.models.card import BUFFERS_FILE, GENERATION_FILE, model_card
 from geo_diloco.models.families import set_balancing_loss
 from geo_diloco.models.heads import is_always_merged
@@ -35,26 +35,10 @@ from geo_diloco.models.modelfile import modelfile_text
 from geo_diloco.models.script_inputs import write_inputs
 from geo_diloco.models.script_settings import write_settings
 from geo_diloco.models.wrappers import add_wrapper_names, wrapper_names
-from geo_diloco.numerics.fragments import Layout, named_trainable, scatter_
-from geo_diloco.numerics.parameters import plain_buffers, plain_name
+from geo_diloco.numerics.parameters import plain_buffers
 from geo_diloco.system.temporary import temporary_folder
 
 DTYPES = {"float32": torch.float32, "bfloat16": torch.bfloat16, "float16": torch.float16}
-
-
-def export_model(
-    theta: Sequence[Tensor] | Mapping[int, Tensor], layout: Layout, manifest: RunManifest, to_dir: Path
-) -> Path:
-    """Write the model of the user's own manifest with the weights `theta`, one float32 vector per fragment."""
-    with staged_folder(to_dir) as draft:
-        model = build_model(manifest.model, with_weights=True)
-        if set(named_trainable(model)) != set(map(plain_name, layout.parameters)):
-            raise LayoutError("the model that the manifest builds differs from the one that was trained")
-        tensors = layout.tensors_of(model)
-        for fragment in range(layout.num_fragments):
-            scatter_(theta[fragment], tensors, layout, fragment)
-        write_model(model, manifest, draft)
-    return to_dir
 
 
 @contextlib.contextmanager

@@ -156,11 +156,6 @@ class ServerPlan:
     def with_learners(self, learners: int) -> ServerPlan:
         return replace(self, recipe=replace(self.recipe, learners=learners))
 
-    def with_fewest_servers(self) -> ServerPlan:
-        """Return the plan with the fewest servers that fit these settings, or with the most if none do."""
-        plans = [replace(self, servers=count) for count in range(1, self.servers_max + 1)]
-        return next((plan for plan in plans if plan.fits()), plans[-1])
-
     def most_learners(self) -> int:
         """Return how many learners these servers and settings carry, up to MEASURED_LEARNERS_MAX."""
         counts = range(1, MEASURED_LEARNERS_MAX + 1)

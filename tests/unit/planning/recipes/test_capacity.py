@@ -52,7 +52,8 @@ def test_the_load_of_one_and_of_four_servers():
 
 def test_fifty_volunteers_with_a_billion_parameters_need_the_sparse_codec_or_three_servers():
     plan = start(B, 50, 700, 1.6)
-    assert chosen(plan.with_fewest_servers()) == (3, "int4", 96)
+    assert chosen(plan) == (1, "int4", 96)
+    assert [replace(plan, servers=count).fits() for count in (1, 2, 3)] == [False, False, True]
     assert chosen(fit_servers(plan)) == (1, "sparse", 96)
     thin = replace(plan, recipe=fit_uplink(plan.recipe, 14, 1.6))
     assert fit_servers(thin).recipe == fit_servers(plan).recipe
