@@ -95,8 +95,8 @@ def record_hash(data: bytes) -> int:
     return int.from_bytes(blake3(data).digest(8))
 
 
-def compress(data: bytes) -> bytes:
-    return zstandard.ZstdCompressor(level=3, write_checksum=True).compress(data)
+def compress(data: bytes, level: int = 3) -> bytes:
+    return zstandard.ZstdCompressor(level=level, write_checksum=True).compress(data)
 
 
 def plain_frame(data: bytes) -> bytes:

@@ -32,6 +32,7 @@ from geo_diloco.data.index import FileList
 from geo_diloco.data.local import open_files, source_in, split_pattern
 from geo_diloco.data.order import permutation
 from geo_diloco.data.sources import CorpusRecord, Location, discover, is_training_file
+from geo_diloco.data.sources.stores.local import NOT_STDLIB
 from geo_diloco.data.streaming import DataSource, windows
 from geo_diloco.data.tokenizer import Encoder, load_encoder
 from geo_diloco.errors import DataError
@@ -39,8 +40,6 @@ from geo_diloco.manifest import DataSpec
 
 TEXT_SUFFIXES = (".txt", ".py", ".md")
 ROW_SUFFIXES = (".jsonl", ".parquet")
-SKIPPED_FOLDERS = frozenset({"site-packages", "dist-packages", "__pycache__", "test", "tests", "idle_test"})
-"""Standard library folders to skip: third-party code, and the test suite, which many systems don't install."""
 
 Tokens = NDArray[Any]
 
@@ -107,11 +106,15 @@ def share_tokens(
     share: int | Literal["heldout"],
     *,
     data_dir: Path | None = None,
-    follows_links: bool = False,
+    listed: Iterable[Document] | None = None,
     encoder: Encoder | None = None,
 ) -> Tokens:
-    """Return a share's tokens: its documents in name order, separated by a newline or the end-of-text token."""
-    listed = documents(spec, data_dir=data_dir, follows_links=follows_links)
+    """Return a share's tokens: its documents in name order, separated by a newline or the end-of-text token.
+
+    `listed` has the documents of all shares. By default, they are read from `data_dir` or the source.
+    """
+    if listed is None:
+        listed = documents(spec, data_dir=data_dir)
     chosen = (each for each in listed if share_of(each.name, spec) == share)
     _check_is_plain(spec)
     encoder = encoder or load_encoder(spec)
@@ -138,11 +141,10 @@ def whole_share(source: DataSource, share: int) -> Tokens:
     return np.array([sequence for sequence, _ in source.sequences(share, 0, 0)]).reshape(-1)
 
 
-def _open_source(spec: DataSpec, data_dir: Path | None = None, heldout_sequences: int = 1) -> DataSource:
+def _open_source(spec: DataSpec, heldout_sequences: int = 1) -> DataSource:
     """Open the corpus of the user's own manifest, outside a run."""
     _check_is_plain(spec)
-    source = spec.source if data_dir is None else source_in(LentFolder(data_dir, follows_links=True), spec.source)
-    files = FileList.of(discover(Location(source), spec))
+    files = FileList.of(discover(Location(spec.source), spec))
     return open_files(files, spec, load_encoder(spec), heldout_sequences=heldout_sequences)
 
 
@@ -260,14 +262,11 @@ def _all_training_tokens(spec: DataSpec) -> Tokens:
     return share_tokens(spec, 0)
 
 
-def heldout_batches(spec: DataSpec, num_sequences: int, *, data_dir: Path | None = None) -> list[Tensor]:
-    """Return up to `num_sequences` sequences, spread evenly over the held-out documents, as int64 batches.
-
-    Every peer gets the same sequences.
-    """
-    if spec.source == "stdlib" and data_dir is None:
+def heldout_batches(spec: DataSpec, num_sequences: int) -> list[Tensor]:
+    """Return up to `num_sequences` sequences, spread evenly over the held-out documents, as int64 batches."""
+    if spec.source == "stdlib":
         return evaluation_batches(share_tokens(spec, "heldout"), spec, num_sequences)
-    with closing(_open_source(spec, data_dir, num_sequences)) as source:
+    with closing(_open_source(spec, num_sequences)) as source:
         return evaluation_batches(source.heldout(), spec, num_sequences)
 
 
@@ -287,7 +286,7 @@ def evaluation_batches(tokens: Tokens, spec: DataSpec, num_sequences: int) -> li
 def _find_files(spec: DataSpec, lent: LentFolder | None) -> tuple[Path, list[Path]]:
     if lent is None and spec.source == "stdlib":
         root = Path(sysconfig.get_path("stdlib"))
-        return root, _files_below(root, (".py",), SKIPPED_FOLDERS)
+        return root, _files_below(root, (".py",), NOT_STDLIB)
     source = Path(os.path.expanduser(spec.source) if lent is None else source_in(lent, spec.source))
     if source.is_file():
         return source.parent, [source]

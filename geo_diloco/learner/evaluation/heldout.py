@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -80,13 +79,6 @@ def _prediction_loss(model: nn.Module, batch: Batch, hits: list[Tensor] | None) 
     return total / loss_weight(batch)
 
 
-def causal_loss(model: nn.Module, batch: Tensor) -> Tensor:
-    """Mean next-token loss of a Hugging Face causal language model, a scalar; auxiliary losses are included."""
-    loss = model(input_ids=batch, labels=batch).loss
-    assert isinstance(loss, Tensor)
-    return loss
-
-
 def heldout_accuracy(model: nn.Module) -> float | None:
     """Return the result of the model's `heldout_accuracy()` method, or None if it has no such method."""
     own = getattr(model, "heldout_accuracy", None)
@@ -137,16 +129,10 @@ def audit_batch(batches: Sequence[Batch]) -> Batch:
 class Evaluator:
     """Measures a model against the manifest's held-out sequences. Reads them once, at the first measurement."""
 
-    def __init__(
-        self,
-        manifest: RunManifest,
-        *,
-        data_dir: Path | None = None,
-        batches: Callable[[], Sequence[Batch]] | None = None,
-    ) -> None:
+    def __init__(self, manifest: RunManifest, *, batches: Callable[[], Sequence[Batch]] | None = None) -> None:
         """`batches` returns the held-out batches, one per source of a mixture. It defaults to the manifest's data."""
         number = manifest.evaluation.sequences
-        self._read = batches or (lambda: heldout_batches(manifest.data, number, data_dir=data_dir))
+        self._read = batches or (lambda: heldout_batches(manifest.data, number))
         self._batches: Sequence[Batch] = ()
         self._is_stale = True
         self._weights = manifest.data.weights() if manifest.data.mix else ()

@@ -23,11 +23,11 @@ from geo_diloco.data.local import chunk_function, files_digest, open_files, spli
 from geo_diloco.data.mixture import Mixture, heldout_sequences, leading
 from geo_diloco.data.sources import Location, SourceUnavailable, is_remote
 from geo_diloco.data.sources.stores.retries import Retries
-from geo_diloco.data.stdlib import StdlibSource
+from geo_diloco.data.stdlib import StdlibSource, run_documents
 from geo_diloco.data.streaming import ChunkSource, DataSource
 from geo_diloco.data.survey import survey
 from geo_diloco.data.tokenizer import Encoder
-from geo_diloco.data.tokens import Tokens, TokenStream, evaluation_batches, share_tokens, whole_share
+from geo_diloco.data.tokens import Tokens, TokenStream, documents, evaluation_batches, share_tokens, whole_share
 from geo_diloco.errors import BlobError, ConsentError, DataError
 from geo_diloco.manifest import RunManifest
 from geo_diloco.models.corpus import run_encoder
@@ -87,7 +87,7 @@ class PeerData:
         own = own_sources(spec, self._names if lent and spec.mix else [], lent)
         cache = TokenCache(self._folder.cache / "tokens", self._config.data_cache) if training else None
         if spec.source == "stdlib" and not (spec.mix or own[0]):
-            return StdlibSource(spec, self._encoder())
+            return StdlibSource(self._manifest, self._folder.assets, self._encoder())
         if self._index is None and not own[0]:
             self._require_trust("data.source", spec.parts()[0].source)  # before the tokenizer is refused
         left_out = frozenset(read_summary(self._folder.assets).left_out)
@@ -194,8 +194,10 @@ class PeerData:
         lent = self._own_dir
         encoder = self._encoder()
         if lent is None:
-            return share_tokens(self._spec, share, encoder=encoder)
-        return share_tokens(self._spec, share, data_dir=lent.path, follows_links=lent.follows_links, encoder=encoder)
+            listed = run_documents(self._manifest, self._folder.assets)
+            return share_tokens(self._spec, share, listed=listed, encoder=encoder)
+        listed = documents(self._spec, data_dir=lent.path, follows_links=lent.follows_links)
+        return share_tokens(self._spec, share, data_dir=lent.path, listed=listed, encoder=encoder)
 
     def _heldout_by_source(self, mixture: Mixture, count: int) -> list[Batch]:
         spec, parts = self._spec, [source.heldout() for source in mixture.sources]

@@ -8,6 +8,7 @@ from torch import nn
 
 from geo_diloco.common.observability import compared_sizes
 from geo_diloco.config import PeerConfig
+from geo_diloco.data.stdlib import STDLIB_ASSET
 from geo_diloco.errors import LayoutError, ModelError, RemoteProtocolError, ResourceError
 from geo_diloco.manifest import RunManifest
 from geo_diloco.models.base_weights import BASE_PREFIX, base_assets
@@ -110,7 +111,8 @@ def check_assets(manifest: RunManifest, config: PeerConfig | None = None, *, in_
         if (size := sum(each.size for each in assets if each.name.startswith(prefix))) > limit:
             sizes = f"{size / 1e6:,.0f} MB, and the limit is {limit / 1e6:,.0f} MB"
             raise _refusal(ResourceError(f"the run's assets/{prefix} is too large: it has {sizes}"), config)
-    if manifest.model.config is not None and sum(each.size for each in manifest.assets) > SMALL_DOWNLOAD_BYTES:
+    download = sum(each.size for each in manifest.assets if each.name != STDLIB_ASSET)  # most peers have that text
+    if manifest.model.config is not None and download > SMALL_DOWNLOAD_BYTES:
         with suppress(ModelError):  # a script may bring its own model
             return checked_layout(manifest, config, in_files=in_files)
     return None

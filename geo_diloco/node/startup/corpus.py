@@ -37,7 +37,7 @@ from geo_diloco.data.origins import pack_counts
 from geo_diloco.data.repeats import REPEATS_MAX, RepeatFinder
 from geo_diloco.data.sources import DataFile, Location, is_remote
 from geo_diloco.data.sources.context import READING_REVISION, Released
-from geo_diloco.data.stdlib import STDLIB_BYTES
+from geo_diloco.data.stdlib import STDLIB_BYTES, store_stdlib
 from geo_diloco.data.streaming import ChunkSource
 from geo_diloco.data.survey import survey
 from geo_diloco.data.tokenizer import Encoder
@@ -136,7 +136,9 @@ def prepare_corpus(
     if spec.own is not None:
         write_summary(store.root, CorpusSummary(reading_revision=READING_REVISION))
         shares = shares if spec.own == "files" else SCRIPT_SHARES if manifest.script else 0
-    elif spec.source != "stdlib" or spec.mix:
+    elif spec.source == "stdlib" and not spec.mix:
+        store_stdlib(store.root)
+    else:
         is_local = [not is_remote(part.source) for part in spec.parts()]
         own = _founders_sources(spec, data_dir if any(is_local) else None)
         sources = [

@@ -13,7 +13,8 @@ from geo_diloco.common.confinement import LentFolder, parts_below
 from geo_diloco.data.sources.files import Notes
 from geo_diloco.data.sources.stores import Store, check_size, depth_of, matching, split_glob
 
-_NOT_STDLIB = frozenset({"site-packages", "dist-packages", "__pycache__", "test", "tests", "idle_test"})
+NOT_STDLIB = frozenset({"site-packages", "dist-packages", "__pycache__", "test", "tests", "idle_test"})
+"""Standard library folders to skip: third-party code, and the test suite, which many systems don't install."""
 
 
 def with_megatron_suffix(source: str) -> str:
@@ -65,7 +66,7 @@ class LocalStore(Store):
                     sizes[name] = entry.stat().st_size
                 elif not entry.is_dir():
                     notes.add(name, "left out: not a regular file")
-                elif name.count("/") >= depth_of(self._pattern) or (self._stdlib and entry.name in _NOT_STDLIB):
+                elif name.count("/") >= depth_of(self._pattern) or (self._stdlib and entry.name in NOT_STDLIB):
                     continue
                 elif entry.name.startswith(".") or entry.name in ("__pycache__", "lost+found"):
                     notes.add(name + "/", "left out: hidden")

@@ -115,7 +115,7 @@ def test_a_model_that_is_no_language_model_is_measured_by_itself_or_not_at_all(
 def test_the_evaluator_reads_the_manifests_heldout_sequences_once(monkeypatch: pytest.MonkeyPatch) -> None:
     asked: list[int] = []
 
-    def read(spec: object, number: int, *, data_dir: object) -> Iterable[Tensor]:
+    def read(spec: object, number: int) -> Iterable[Tensor]:
         asked.append(number)
         return [torch.full((1, 4), 3)]
 
