@@ -23,6 +23,7 @@ from geo_diloco.learner.evaluation.heldout import heldout_loss
 from geo_diloco.manifest import DataSpec, EvalSpec, InnerSpec, LoraSpec, ModelSpec, RunManifest, StopSpec, SyncSpec
 from geo_diloco.models.builder import run_layout
 from geo_diloco.node import amend
+from geo_diloco.node.folder.rundir import RunDir, read_manifest
 from geo_diloco.node.resources.estimates import disk_bytes
 from geo_diloco.runtime.storage.disk import used_bytes
 from tests.support.chats import numbered_chats, published_template, save_chat_model, write_chats
@@ -146,6 +147,12 @@ def from_scratch(optimizer):
     )
 
 
+def disk_estimate(founder, checkpoints):
+    """Estimate as a learner does: from the founded manifest, which lists the run's assets."""
+    manifest = read_manifest(RunDir(founder.run_dir))
+    return disk_bytes(manifest, run_layout(manifest), "learner", PeerConfig(), checkpoints)
+
+
 @contextmanager
 def peak_size(folder):
     """Yield a list whose only item is the largest size that the folder has had, without its log and tape."""
@@ -171,11 +178,11 @@ def test_a_small_card_and_a_small_disk_train_from_scratch(tmp_path, monkeypatch,
     monkeypatch.setattr("geo_diloco.learner.evaluation.cost.LARGE_PARAMETERS", 0)
     manifest = from_scratch(optimizer)
     layout = run_layout(manifest)
-    estimate = disk_bytes(manifest, layout, "learner", PeerConfig(), checkpoints)
     small = {"capacity": 7 * sum(layout.num_elements)}
-    limit = "--max-disk", f"{estimate * 1.2 / 1e6:.1f}MB"
     folder, log = tmp_path / "learner", tmp_path / "learner.log"
     with geo_diloco.found(manifest, run_dir=tmp_path / "founder") as founder:
+        estimate = disk_estimate(founder, checkpoints)
+        limit = "--max-disk", f"{estimate * 1.2 / 1e6:.1f}MB"
         with peak_size(folder) as peak:
             with learner(founder, tmp_path, *limit, **small) as process:
                 wait_for_commits(founder, process, 40)
@@ -212,8 +219,8 @@ def test_a_small_card_and_a_small_disk_train_from_scratch(tmp_path, monkeypatch,
 def test_a_learner_with_one_checkpoint_catches_up_within_its_disk(tmp_path):
     """After the first absence it fetches the missed updates, and after the second the weights."""
     manifest = from_scratch("muon")
-    estimate = disk_bytes(manifest, run_layout(manifest), "learner", PeerConfig(), checkpoints=1)
     with geo_diloco.found(manifest, run_dir=tmp_path / "founder") as founder, Peers(tmp_path) as peers:
+        estimate = disk_estimate(founder, checkpoints=1)
         peers.learner("steady", founder.invite)
         with peak_size(tmp_path / "small") as peak:
             for sweeps_away in (0, 6, 12):
