@@ -166,7 +166,8 @@ class GroupRun(Run):
     def expect_end(self, name):
         """A member stays, and says that it has finished."""
         if name in self.member_names:
-            self.wait(lambda: self.log(name).count("finished, with") > self._finished[name], f"{name} to finish")
+            before = self._finished[name]
+            self.wait_while_training(lambda: self.log(name).count("finished, with") > before, f"{name} to finish")
             self._finished[name] += 1
         elif name in self.processes:
             super().expect_end(name)

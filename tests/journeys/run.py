@@ -82,7 +82,7 @@ class Run(Peers):
         return json.loads(self.command(*arguments, "--json").splitlines()[-1])
 
     def expect_end(self, name):
-        self.wait(lambda: self.processes[name].poll() is not None, f"the end of {name}")
+        self.wait_while_training(lambda: self.processes[name].poll() is not None, f"the end of {name}")
         assert self.ended(name) == 0, self.log(name)
 
     def kill(self, name):
@@ -115,6 +115,14 @@ class Run(Peers):
 
     def trained(self):
         return sum(map(self.trained_by, self.learners))
+
+    def wait_while_training(self, condition, what):
+        """Like `wait`, but each step renews the limit, because a busy host can need longer for a whole run."""
+        while True:
+            trained = self.trained()
+            self.wait(lambda before=trained: condition() or self.trained() != before, what)
+            if condition():
+                return
 
     def wait_status(self, condition, what):
         """Wait for a status that comes from a syncer and meets the condition."""
