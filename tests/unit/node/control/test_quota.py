@@ -13,12 +13,12 @@ from geo_diloco.runtime.transfer.throttle import Quota
 
 
 @pytest.mark.usefixtures("virtual_time")
-@pytest.mark.parametrize(("used", "waited_s"), [(940, 0), (950, 100)])
+@pytest.mark.parametrize(("used", "waited_s"), [(940, 0), (950, 4)])
 def test_the_wait_ends_at_midnight(used, waited_s):
     async def wait():
         now = asyncio.get_running_loop().time
         began_at = now()
-        quota = Quota(None, 1000, clock=lambda: 86_300 + now() - began_at)
+        quota = Quota(None, 1000, clock=lambda: 86_396 + now() - began_at)
         quota.spend(used)
         control = TrainingControl()
         waiting = asyncio.create_task(wait_for_quota(quota, control, EventLog()))
