@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import functools
 import itertools
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -20,7 +21,7 @@ from geo_diloco.data.streaming import Sequences
 from geo_diloco.data.tokenizer import Encoder
 from geo_diloco.data.tokens import Document, documents, encode_documents, share_of, share_tokens
 from geo_diloco.errors import DataError
-from geo_diloco.manifest import DataSpec, RunManifest
+from geo_diloco.manifest import Asset, DataSpec, RunManifest
 
 STDLIB_BYTES = 10_000_000
 """Approximate size, for planning shares."""
@@ -30,8 +31,8 @@ _LOCAL_SETTINGS = ("sitecustomize.py", "usercustomize.py")
 """A machine's administrator writes these, so they are not sent to other peers."""
 
 
-def has_stdlib(manifest: RunManifest) -> bool:
-    return any(asset.name == STDLIB_ASSET for asset in manifest.assets)
+def _has_stdlib(assets: Iterable[Asset]) -> bool:
+    return any(each.name == STDLIB_ASSET for each in assets)
 
 
 def store_stdlib(assets: Path) -> None:
@@ -44,9 +45,16 @@ def store_stdlib(assets: Path) -> None:
     (assets / STDLIB_ASSET).write_bytes(compress(encode_chunk(records), level=1))
 
 
+def offer_stdlib(wanted: Iterable[Asset], assets: Path) -> None:
+    """Write the asset if it is wanted. The caller must check its digest, which only the founder's Python gives."""
+    if _has_stdlib(wanted):
+        with suppress(DataError, OSError):
+            store_stdlib(assets)
+
+
 def run_documents(manifest: RunManifest, assets: Path) -> Iterator[Document]:
     """Yield the documents of a run that has no index. Without the asset, they are read from `data.source`."""
-    if not has_stdlib(manifest):
+    if not _has_stdlib(manifest.assets):
         yield from documents(manifest.data)
         return
     path = assets / STDLIB_ASSET

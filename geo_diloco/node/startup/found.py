@@ -27,6 +27,7 @@ from geo_diloco.config import (
     manifest_from_bytes,
 )
 from geo_diloco.data.multiple_choice import store_questions
+from geo_diloco.data.stdlib import offer_stdlib
 from geo_diloco.errors import BlobError, ConfigError, DigestMismatch, LayoutError, RunDirError
 from geo_diloco.learner.evaluation.cost import is_large
 from geo_diloco.manifest import (
@@ -233,7 +234,10 @@ def _resume(run_dir: RunDir, config: PeerConfig, *, quiet: bool) -> NodeContext:
     run_dir.lock_identity(owner.peer_id)
     _repair_token(run_dir, manifest, owner)
     _check_token(run_dir, manifest)
-    for asset in AssetStore(run_dir.assets).restore(manifest.assets):
+    store = AssetStore(run_dir.assets)
+    missing = store.restore(manifest.assets)
+    offer_stdlib(missing, run_dir.assets)
+    for asset in store.restore(missing):
         raise RunDirError(f"{run_dir.assets / asset.name} is missing or damaged; copy it from any other peer's folder")
     layout = run_layout(manifest, run_dir.assets)
     check_resources(manifest, layout, "syncer", config, run_dir.root)

@@ -21,11 +21,10 @@ from geo_diloco.common.observability import EventLog
 from geo_diloco.common.proxies import Proxy, ProxyError, proxy_for
 from geo_diloco.common.retry import Backoff, at_most, cancel_all
 from geo_diloco.config import PeerConfig, is_loopback, manifest_from_bytes
-from geo_diloco.data.stdlib import STDLIB_ASSET, has_stdlib, store_stdlib
+from geo_diloco.data.stdlib import offer_stdlib
 from geo_diloco.errors import (
     BlobError,
     ConfigError,
-    DataError,
     DigestMismatch,
     DirectoryError,
     LayoutError,
@@ -295,20 +294,14 @@ async def enter(
             if join.url and not serves:
                 await join.take_place()
             verified = await fetch_base(join.manifest, run_dir, join.transfers.bandwidth.down, log)
-            await asyncio.to_thread(_offer_own_stdlib, join.manifest, run_dir.assets)
+            absent = [each for each in join.manifest.assets if not (run_dir.assets / each.name).exists()]
+            await asyncio.to_thread(offer_stdlib, absent, run_dir.assets)  # this may spare a download
             others = [each for each in join.manifest.assets if each not in verified]
             await join.downloader().fetch_assets(others, AssetStore(run_dir.assets))
     except BaseException:
         await join.close()
         raise
     return join
-
-
-def _offer_own_stdlib(manifest: RunManifest, assets: Path) -> None:
-    """Spare a peer with the founder's Python a download. `fetch_assets` replaces a file with another digest."""
-    if has_stdlib(manifest) and not (assets / STDLIB_ASSET).exists():
-        with suppress(DataError, OSError):
-            store_stdlib(assets)
 
 
 def _proxy_to(addresses: tuple[str, ...]) -> Proxy | None:

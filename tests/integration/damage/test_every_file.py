@@ -42,7 +42,7 @@ COMMON = [
     "tape.jsonl",
     "vote.json",
 ]
-COMMON += ["dht/*", "blobs/*:old-update", "blobs/*:new-update"]
+COMMON += ["assets/data/stdlib.zst", "dht/*", "blobs/*:old-update", "blobs/*:new-update"]
 SERVER = [
     "addresses.json",
     "chain-base.jsonl",
@@ -65,7 +65,7 @@ KINDS = {
         "founded-from",
     ],
     "standby": [*COMMON, *SERVER, *JOINED],
-    "learner": [*COMMON, *JOINED, *CHECKPOINT, "data-consent"],
+    "learner": [*COMMON, *JOINED, *CHECKPOINT, "data-consent", "assets/.blobs/*"],
 }
 """Glob patterns, of which the last match is damaged. A suffix picks among the blobs."""
 IN_CI = {"chain.jsonl", "blobs/*:new-update", "blobs/*:theta", "checkpoint/*/state.safetensors"}
