@@ -143,11 +143,12 @@ def test_limits_and_device(stage: Stage) -> None:
         return [each.code for each in results(**settings).values() if each.code]
 
     # The smallest model has room for one checkpoint, and `join` would train it. One of twice its size has none.
-    disk = results(max_disk="100kB")["disk"]
+    room = f"{100_000 + sum(each['size'] for each in manifest['assets'])}B"
+    disk = results(max_disk=room)["disk"]
     assert disk.state == "ok" and sparing_text(1) in disk.detail
     manifest["model"]["config"]["vocab_size"] *= 2
-    assert codes(max_disk="100kB") == ["disk-low"]
-    assert codes(max_disk="100kB", max_memory="100MB") == ["memory-low", "disk-low"]
+    assert codes(max_disk=room) == ["disk-low"]
+    assert codes(max_disk=room, max_memory="100MB") == ["memory-low", "disk-low"]
     assert codes(device="cuda:99") == ["accelerator-unusable"]
 
 
