@@ -53,7 +53,7 @@ def test_a_fork_uses_its_own_hub_cache(tmp_path):
     assert output.splitlines() == ["True", str(tmp_path)]
 
 
-def test_a_fork_of_other_code_has_nothing_of_the_current_package(tmp_path):
+def test_other_code_gets_a_true_start_and_nothing_of_the_current_package(tmp_path):
     (tmp_path / "geo_diloco").mkdir()
     (tmp_path / "geo_diloco/__init__.py").write_text("__version__ = 'other'")
     code = f"{IS_FORK}; print(any('geo_diloco' in name for name in sys.modules))"
@@ -61,7 +61,7 @@ def test_a_fork_of_other_code_has_nothing_of_the_current_package(tmp_path):
     parent = f"import subprocess, sys; {code}; subprocess.run([sys.executable, '-P', '-c', {code!r}])"
     environment = os.environ | {"PYTHONPATH": str(tmp_path)}
     output = subprocess.check_output([PYTHON, FORK_CHILDREN, "-P", "-c", parent], env=environment, text=True)
-    assert output.split() == ["True", "False", "other"] * 2
+    assert output.split() == ["False", "False", "other"] * 2
 
 
 def test_a_fork_can_start_forks():
