@@ -45,6 +45,8 @@ _FULL_PRECISION = ("layer_norm", "cross_entropy_loss", "pow.Tensor_Scalar")
 class Stream:
     """Queues the host's side of each non-blocking copy."""
 
+    stream_id = device_index = device_type = 0  # FSDP passes them to an operator that does nothing
+
     def __init__(self, device=None, priority=0):
         self.pending, self.done, self.lock = [], 0, threading.Lock()
 
