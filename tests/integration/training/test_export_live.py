@@ -81,7 +81,8 @@ def test_export_during_and_after_a_pretrained_run(tmp_path: Path, monkeypatch: p
     assert not [*tmp_path.glob("stranger/**/*"), *tmp_path.rglob(".export-*"), *out.glob("none")]
     assert AutoTokenizer.from_pretrained(out / "live").encode("the tide") == tiny_tokenizer().encode("the tide")
     small = AutoModelForCausalLM.from_pretrained(export(tmp_path / "learner", out / "small", dtype="bfloat16"))
-    assert (small.dtype, small.generation_config.eos_token_id) == (torch.bfloat16, [2, 7])
+    assert small.dtype == torch.bfloat16
+    assert small.generation_config.eos_token_id == [2, 7, tiny_tokenizer().eos_token_id]  # the base's, and the run's
 
     assert replay(home / "tape.jsonl").divergence is None
     (tmp_path / "hidden").rename(tmp_path / "model")
