@@ -277,13 +277,15 @@ def test_a_script_with_its_own_model(name, tmp_path, monkeypatch, trains_briefly
     assert not method or model.heldout_metrics()["loss"] > 0
 
 
-@covers("post-training: Adapt your script", "post-training: The data")
+@covers("post-training: Adapt your script", "post-training: The data", "post-training: The data 2")
 def test_lines_for_a_script_run(name, tmp_path, trains):
     model, optimizer = own_model()
     trainer = Trainer(model, TrainingArguments(), train_dataset=own_rows())
     given = {"model": model, "optimizer": optimizer, "trainer": trainer, "dataset": own_rows()}
     with script_run(tmp_path, "--epochs", 2) as invite:
         run_part(name, invite, train_step=partial(train_step, model, optimizer), **given)
+        if name == "post-training: The data":  # it shows only the line before this one
+            trainer.train()
         assert geo_diloco.fetch_status(invite)["finished"]
 
 
