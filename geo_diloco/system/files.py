@@ -70,12 +70,11 @@ def make_private_folder(folder: Path) -> None:
     """
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     with suppress(OSError):
-        if sys.platform == "win32" or _is_open_and_own(folder):
+        if sys.platform == "win32" or _is_open_and_owned_by(os.geteuid(), folder):
             make_private(folder)
 
 
-def _is_open_and_own(folder: Path) -> bool:
-    assert sys.platform != "win32"
+def _is_open_and_owned_by(user: int, folder: Path) -> bool:
     facts = folder.stat()
     if not facts.st_mode & 0o077 or facts.st_mode & stat.S_ISVTX:
         return False
@@ -83,7 +82,7 @@ def _is_open_and_own(folder: Path) -> bool:
     for entry in folder.iterdir():
         with suppress(FileNotFoundError):
             owners.add(entry.lstat().st_uid)
-    return owners == {os.geteuid()}
+    return owners == {user}
 
 
 def lock(handle: int, *, waits: bool = False) -> None:
