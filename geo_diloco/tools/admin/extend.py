@@ -142,9 +142,6 @@ def _plan(folder: RunDir, manifest: RunManifest, settings: Sequence[str]) -> _Pl
     elif not limits:
         raise ConfigError(f"give a new limit of tokens, minutes or commits, such as `{example}`")
     changes = _without_reached_limits(changes, rules.stop, used)
-    if manifest.script is None:
-        # Setting the learning rate permanently marks the run as incompatible with releases that lack `extend`.
-        changes = replace(changes, learning_rate=changes.learning_rate or rules.inner.learning_rate)
     if rules.cooldown.cooldown_from:
         reopening = _before_cooldown(changes, folder, rules, ledger)
         changes = reopening.changes

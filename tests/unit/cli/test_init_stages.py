@@ -11,7 +11,7 @@ from geo_diloco.config import load_manifest
 from geo_diloco.data.multiple_choice import named_questions, read_questions
 from geo_diloco.data.sources import Location, discover
 from geo_diloco.errors import ConfigError
-from geo_diloco.node import amend
+from geo_diloco.node import amend, extend
 from geo_diloco.tools.admin.finish import finish
 from tests.support.model_folders import save_folder
 from tests.support.multiple_choice import ROWS, write_rows
@@ -129,3 +129,26 @@ def test_a_cooldown_does_not_fix_the_next_stages_rate(first, tmp_path, chosen):
     later = load_manifest(tmp_path / "next.toml")
     assert later.inner.learning_rate == (chosen or load_manifest(first).inner.learning_rate)
     assert later.adaptive.learning_rate == (None if chosen else later.inner.learning_rate)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("direct_peers")
+def test_an_extension_leaves_the_rate_to_the_plan(first, tmp_path):
+    folder = tmp_path / "founder"
+    with geo_diloco.found(first, run_dir=folder) as founder:
+        amend(str(folder), ["commits=2"])
+        with geo_diloco.join(founder.invite) as peer:
+            model = peer.build_model()
+            learner = peer.learner(model, torch.optim.AdamW(model.parameters()))
+            for batch in peer.data():
+                if learner.step(batch.numel()):
+                    break
+        wait_until(lambda: founder.is_finished, "the end")
+    extend(folder, ["commits=1000"])
+    with geo_diloco.found(folder) as founder:
+        wait_until(lambda: not founder.is_finished, "the extension")
+        rules = founder.status()["rules"]
+    assert rules["commits"]["value"] == 1000
+    assert rules["learning_rate"]["amended_at"] is None
+    command("init", tmp_path / "next.toml", "--from", folder, "--device", "cpu")
+    assert load_manifest(tmp_path / "next.toml").adaptive.learning_rate == load_manifest(first).inner.learning_rate
