@@ -167,7 +167,7 @@ def large_status() -> RunStatus:
             "timeline": [rounds | {"fragment": n % 8, "age_s": 6.0 * (64 - n)} for n in range(64)],
             "waiting": [{"reason": MARKUP}],
             "training": [(n * 977 * 10**6, 2 + 7 / (n + 1) ** 0.5, 3e-4 * (1 - n / 1024)) for n in range(512)],
-            "sites": [{"name": f"{MARKUP}{site}", "rows": rows} for site in range(12)],
+            "sites": [{"peer": f"{n:x}", "name": f"{MARKUP}{11 - n}", "rows": rows} for n in range(12)],
             "changes": [{"tokens": n * 10**9, "kind": "amendment", "settings": MARKUP} for n in range(127)]
             + [{"tokens": 3 * 10**11, "kind": "rollback"}],
             "metrics": {MARKUP: 0.5},
@@ -219,7 +219,7 @@ def test_a_large_run_and_stale_data() -> None:
         expect(page.locator("#electors li")).to_contain_text(["merges fragments 0, 2", "merges fragments 1, 3"])
         for chart in ("training", "schedule"):
             expect(page.locator(f"#{chart} .js-line")).to_be_visible()
-        expect(page.locator("#sites li").first).to_have_text(f"{MARKUP}0")
+        expect(page.locator("#sites li")).to_have_text([f"{MARKUP}{site}" for site in range(12)])
         expect(page.locator("#score-names li")).to_have_text(["arc/acc", MARKUP])
         expect(page.locator("#scores .js-line")).to_have_count(2)
         expect(page.locator("#site-loss .js-line")).to_have_count(12)

@@ -1,6 +1,6 @@
 // Draw the charts. Plotly interprets markup in labels, so it is given numbers but never a string from a peer.
 
-import { byId, compact, decimal, element, fill, integer, sentence, significant, unitOf } from "./text.js";
+import { byId, compact, compareNames, decimal, element, fill, integer, sentence, significant, unitOf } from "./text.js";
 
 const CONFIG = { displayModeBar: false, showSendToCloud: false, showTips: false, responsive: true };
 const ROUNDS_SHOWN = 32;
@@ -110,7 +110,8 @@ function showScores({ scores }) {
 }
 
 function showSites(status, unit) {
-  const sites = status.sites.slice(0, SITE_COLORS.length).sort((a, b) => a.peer.localeCompare(b.peer));
+  const sites = status.sites.slice(0, SITE_COLORS.length);
+  sites.sort((a, b) => compareNames(a.name, b.name) || a.peer.localeCompare(b.peer));
   byId("sites-card").hidden = !sites.length;
   showKey("sites", sites.map(({ name }) => name));
   const charts = [

@@ -1,6 +1,6 @@
 // The tables of learners and of people. Each holds one page of rows, however large the run is.
 
-import { bitRate, byId, compact, decimal, element, fill, integer, machineId, note, percent, unitOf } from "./text.js";
+import { bitRate, byId, compact, compareNames, decimal, element, fill, integer, machineId, note, percent, unitOf } from "./text.js";
 
 const PAGE_SIZE = 10;
 const CONTRIBUTORS_MAX = 1024; // a status omits former learners beyond this number
@@ -22,7 +22,6 @@ const COLUMNS = [
   ["heldout", "Own held-out loss", (row) => [decimal(row.heldout), note(row.heldout == null ? "" : `first ${decimal(row.first_heldout)}`)]],
   ["upload_bytes_per_s", "Uplink", (row) => [bitRate(row.upload_bytes_per_s), detail(row.uplink)]],
 ];
-const collator = new Intl.Collator(undefined, { numeric: true });
 const view = { rows: [], empty: "", unit: "Tokens", key: "share", descending: true, page: 0 };
 
 export function showLearners(status, isStale) {
@@ -75,7 +74,7 @@ function stateOf(learner, standing, finished, isStale) {
 function compare(first, second) {
   const [a, b] = [first[view.key], second[view.key]];
   if (a == null || b == null) return (a == null) - (b == null);
-  return (typeof a === "string" ? collator.compare(a, b) : a - b) * (view.descending ? -1 : 1);
+  return (typeof a === "string" ? compareNames(a, b) : a - b) * (view.descending ? -1 : 1);
 }
 
 function draw() {

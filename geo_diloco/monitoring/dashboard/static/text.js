@@ -13,6 +13,7 @@ export const decimal = formatter({ minimumFractionDigits: 3, maximumFractionDigi
 export const significant = formatter({ maximumSignificantDigits: 4 });
 export const unitOf = (status) => (status.is_script_run ? "Samples" : "Tokens");
 export const percent = formatter({ style: "percent", maximumFractionDigits: 1 });
+export const { compare: compareNames } = new Intl.Collator(undefined, { numeric: true });
 export const shortId = (id) => id.slice(0, 8);
 export const machineId = (peer, machines) => shortId(Object.hasOwn(machines, peer) ? machines[peer] : peer);
 export const sentence = (text) => text && text[0].toUpperCase() + text.slice(1).replace(/\.?$/, ".");
