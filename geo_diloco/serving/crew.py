@@ -39,7 +39,7 @@ CREDIT_EVERY_S = 10.0
 
 
 def _new_invite(run_dir: Path, role: AccessRole, stem: str) -> str:
-    """Leave out the bootstraps, which an older member would wait for. The contacts name the relays anyway."""
+    """Leave out the bootstraps, which a member would try first. The contacts name the relays anyway."""
     from geo_diloco.tools.admin.access.invites import create_invite
 
     invite = Invite.parse(create_invite(run_dir, role=role, name=f"{stem}-{secrets.token_hex(4)}")["invite"])

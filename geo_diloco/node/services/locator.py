@@ -98,8 +98,7 @@ class PeerLocator:
     async def look_up(self) -> Sequence[Candidate]:
         """Return the directory's candidates, or the saved contacts if it has none, and then the given contacts.
 
-        A private run always has its contacts, since strangers can fill its directory, and a group's older servers are
-        not in it.
+        A private run always has its contacts, since strangers can fill its directory.
         """
         is_private = self._ctx.access.is_private
         try:

@@ -104,7 +104,7 @@ class Member:
     allotment: Allotment | None = None
     said_goodbye: bool = False
     is_volunteer: bool | None = None
-    """None if its release does not say."""
+    """None if its hello does not say."""
     activity: Activity = "training"
     is_disk_full: bool = False
     batch: int = 0

@@ -1,7 +1,6 @@
 """What peers say about the people behind the machines (docs/design/protocol.md#credit).
 
-None of it is on the chain, because released peers refuse an entry with a field that they do not know. For the same
-reason, readers of these documents ignore unknown keys.
+None of it is on the chain, and no decision of the core depends on it. Readers of these documents ignore unknown keys.
 """
 
 from __future__ import annotations

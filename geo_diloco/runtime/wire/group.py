@@ -71,7 +71,7 @@ class MemberState(StrEnum):
 class StandbyState(StrEnum):
     """What a member does so that a run outlives its owner's machine."""
 
-    UNABLE = "unable"  # its release or its system has no standbys for groups
+    UNABLE = "unable"  # it has not reported a state
     NONE = "none"
     CHANGING = "changing"  # it is starting or leaving
     RUNNING = "running"

@@ -162,8 +162,6 @@ def test_the_others_train_the_share_of_a_learner_that_dies_with_it(death):
     [(True, False, True), (False, True, False), (None, True, True), (None, False, False), (None, None, False)],
 )
 def test_the_work_of_a_dead_volunteer_is_not_missed(monkeypatch, itself, others, is_volunteer):
-    """A learner of an older release says None."""
-
     def hello(host, address):
         return HelloInfo(host=host, address=address, is_volunteer=itself if host.startswith("host 3,") else others)
 

@@ -114,7 +114,7 @@ def test_a_better_guess_changes_neither_the_run_s_files_nor_a_site_s(tmp_path, m
         return {"prompt": f"#{n + 100}#", "completion": f"#{n}#"}
 
     run = Run(tmp_path, source=str(write_rows(tmp_path / "a.jsonl", pair)), serve=True)
-    assert not run.manifest.data.rows, "older peers could not parse them"
+    assert not run.manifest.data.rows
     alike = write_rows(tmp_path / "alike.jsonl", lambda n: pair(n + 1))
     unlike = write_rows(tmp_path / "unlike.jsonl", lambda n: {"question": "#200#", "answer": f"#{n}#"})
     before = run.epochs(data_dir=unlike)

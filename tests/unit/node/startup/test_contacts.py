@@ -408,7 +408,6 @@ def test_unreachable_or_malformed_contact_raises(tmp_path: Path) -> None:
 
 
 def test_an_empty_directory_does_not_delay_the_contacts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The servers of an older release are not listed at a group's relay."""
     monkeypatch.setattr(join, "HEAD_START_S", 1e6)
 
     async def go(session: Session) -> None:
