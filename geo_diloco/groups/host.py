@@ -200,10 +200,6 @@ class GroupHost:
             remedy = f"start a relay again, or name another with `geo-diloco group create {self.folder.name} --relay`"
             self._warn(f"{problem}; members train on, but nothing is merged until you {remedy}")
 
-    def _working_relay(self) -> str:
-        working = self._registrations.working if self._registrations else []
-        return working[0].to_string() if working else self._address.relay.partition(",")[0]
-
     def _answer(self, check_in: CheckIn) -> Announcement:
         key = check_in.member
         reply: dict[str, Any] = {"group": check_in.group, "member": key, "nonce": check_in.nonce}
@@ -232,7 +228,7 @@ class GroupHost:
         reply |= {"is_trusted": is_trusted, "ongoing": record.ongoing, "awaited": record.awaited}
         reply["contacts"] = list(self._address.contacts)
         if is_trusted:
-            reply |= {"relay": self._working_relay(), "relays": self._address.relay}
+            reply["relays"] = self._address.relay
         invite = notice.invites.get(key, "")
         if not invite and notice.stage in _HAS_RUN:
             return Announcement(**reply, stage=GroupStage.PREPARING)

@@ -225,7 +225,7 @@ class GroupMember:
         ongoing = self._ongoing
         is_silent_on_run = not announcement.run or announcement.stage == GroupStage.CLOSED
         if ongoing is not None and announcement.ongoing == ongoing.announcement.run and is_silent_on_run:
-            news: dict[str, Any] = {"relay": announcement.relay, "relays": announcement.relays}
+            news: dict[str, Any] = {"relays": announcement.relays}
             if not announcement.is_trusted:
                 news |= {"is_trusted": False, "standby_invite": ""}
             self._remember(self._membership.at_known_relays(ongoing.announcement).model_copy(update=news))

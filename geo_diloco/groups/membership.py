@@ -7,12 +7,14 @@ import time
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
-from pydantic import BaseModel
+from pydantic import BaseModel, field_validator
 
 from geo_diloco.config import default_root, state_root
 from geo_diloco.errors import ConfigError, InviteError, RemoteProtocolError
 from geo_diloco.manifest import RunId
+from geo_diloco.migrations.groups import with_relays
 from geo_diloco.node.folder.bases import BASES_FOLDER, prune_bases
 from geo_diloco.node.folder.rundir import MEMBER_RUN_PREFIX, STANDBY_FOLDER, RunDir, disk_failures
 from geo_diloco.node.processes.login import LoginEntry
@@ -38,6 +40,11 @@ class OngoingRun(BaseModel):
 
     announcement: Announcement
     has_seen_end: bool = False
+
+    @field_validator("announcement", mode="before")
+    @classmethod
+    def _migrate(cls, stored: Any) -> Any:
+        return with_relays(stored)
 
 
 class MemberFolder:

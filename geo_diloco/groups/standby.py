@@ -115,7 +115,7 @@ class MemberStandby:
         return StandbyState.COMPLETE if self._was_complete else StandbyState.RUNNING
 
     def can_serve(self, announced: Announcement) -> bool:
-        has_address = self._config.can_serve or bool(announced.relay)
+        has_address = self._config.can_serve or bool(announced.relays)
         has_given_up = bool(self._obstacle) and not self._membership.is_awaited(announced.run)
         return announced.is_trusted and has_address and not (self.refusal or has_given_up)
 
@@ -152,11 +152,11 @@ class MemberStandby:
         unset = dict.fromkeys(remembered, "none")
         settings = unset | standby_settings(config)
         if not config.can_serve:
-            settings["relay"] = self._relays = announced.relays or announced.relay
+            settings["relay"] = self._relays = announced.relays
         settings = {"host": "0.0.0.0" if config.announce else "127.0.0.1"} | settings
         settings = peer_config_from(settings).model_dump(mode="json", exclude_unset=True)
         settings["contacts"] = announced.standbys
-        settings |= portless_dht(config, has_relay=bool(announced.relay))
+        settings |= portless_dht(config, has_relay=bool(announced.relays))
         must_download = not self._membership.is_kept(announced.run)
         limit = self._membership.standby_download_limit() if has_default_limit and must_download else None
         order = JoinOrder(invite=announced.standby_invite, run_dir=folder, settings=settings, download_limit=limit)

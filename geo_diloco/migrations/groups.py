@@ -1,4 +1,4 @@
-"""Bring the stored record of a group into today's form."""
+"""Bring the stored records of a group and its members into today's form."""
 
 from __future__ import annotations
 
@@ -18,3 +18,10 @@ def with_copies(stored: Any) -> Any:
             if address := member.get("standby_address"):
                 member["copies"][newest] = {"address": address}
     return stored
+
+
+def with_relays(announcement: Any) -> Any:
+    """Give a member's stored announcement the `relays` that 0.13.0, which knew only one, recorded as `relay`."""
+    if isinstance(announcement, dict) and "relay" in announcement:
+        return {"relays": announcement["relay"]} | announcement
+    return announcement

@@ -47,6 +47,14 @@ def test_the_described_rows_give_the_stored_token_stream(group):
     assert token_stream(group.founder) == group.read("stream.json")
 
 
+@pytest.mark.parametrize("group", [WAITING], indirect=True)
+def test_a_member_keeps_the_single_relay_of_its_ongoing_run(group):
+    relay = "relay://" + "s" * 16 + "@192.0.2.1:31331"
+    path = group.membership / "group-ongoing.json"
+    path.write_text(path.read_text().replace('"relay":""', f'"relay":"{relay}"'))
+    assert MemberFolder.existing(str(group.membership)).ongoing().announcement.relays == relay
+
+
 @pytest.mark.parametrize("group", [STOPPED_015], indirect=True)
 def test_the_export_of_a_stopped_finetune_has_the_committed_weights(group):
     layout = Layout.from_json((group.founder / "layout.json").read_text())

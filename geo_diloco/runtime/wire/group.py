@@ -205,8 +205,6 @@ class Announcement(_GroupMessage):
     """The sizes of the base model's files, by their digests."""
     is_trusted: bool = False
     standby_invite: _Invite = ""
-    relay: _Invite = ""
-    """One of `relays` that works."""
     relays: _Invite = ""
     """The group's relays with their secrets, as in the setting `relay`. Only a trusted member gets them."""
     contacts: _Contacts = []

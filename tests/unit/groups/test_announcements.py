@@ -56,7 +56,7 @@ def test_only_a_trusted_member_gets_a_standby_invite_and_the_relays_secret(host,
     for is_trusted in (True, False):
         host.folder.trust(["ada"], is_trusted=is_trusted)
         answer = check_in(invite, tmp_path / "ada")
-        assert answer.is_trusted == bool(answer.standby_invite) == bool(answer.relay) == is_trusted
+        assert answer.is_trusted == bool(answer.standby_invite) == bool(answer.relays) == is_trusted
 
 
 def test_a_stranger_learns_nothing_and_leaves_no_record(host, tmp_path):

@@ -24,7 +24,7 @@ GB = 10**9
 RELAY = "relay://" + "s" * 16 + "@192.0.2.1:31331"
 GOES_ON = {"ongoing": RUN, "awaited": [RUN]}
 SHARED = GOES_ON | {"invite": "gd1-learner", "standbys": ["192.0.2.2:1"]}
-TRUSTED = SHARED | {"is_trusted": True, "standby_invite": "gd1-standby", "relay": RELAY}
+TRUSTED = SHARED | {"is_trusted": True, "standby_invite": "gd1-standby", "relays": RELAY}
 
 
 @pytest.fixture
@@ -69,7 +69,7 @@ def finish_alone(bench, lose_owner, monkeypatch):
 
 
 def test_only_a_trusted_member_with_an_address_stands_by(start):
-    for fields in (SHARED, TRUSTED | {"relay": ""}):
+    for fields in (SHARED, TRUSTED | {"relays": ""}):
         bench = start()
         assert bench.tell(GroupStage.TRAINING, **fields) == MemberState.TRAINING
         assert not bench.standbys
@@ -132,7 +132,7 @@ def test_a_standby_that_keeps_failing_says_why_and_leaves_the_learner_alone(star
 def test_the_owners_other_commands_leave_an_ongoing_run_alone(start, stage, run):
     bench = start()
     bench.tell(GroupStage.TRAINING, **TRUSTED)
-    assert bench.tell(stage, run, is_trusted=True, relay=RELAY, **GOES_ON) == MemberState.TRAINING
+    assert bench.tell(stage, run, is_trusted=True, relays=RELAY, **GOES_ON) == MemberState.TRAINING
     assert standby_of(bench) == StandbyState.RUNNING
 
 
@@ -382,7 +382,7 @@ def test_new_relays_reach_a_running_standby_and_outlast_a_restart_without_the_ow
     new = RELAY.replace("192.0.2.1", "192.0.2.9")
     bench = start()
     bench.tell(GroupStage.TRAINING, **TRUSTED | {"standbys": [f"192.0.2.1:31331/{route}"]})
-    news = {"relay": new, "relays": new, "contacts": [f"192.0.2.9:31331/{'a' * 32}"]}
+    news = {"relays": new, "contacts": [f"192.0.2.9:31331/{'a' * 32}"]}
     bench.tell(GroupStage.CLOSED, run=0, is_trusted=True, **GOES_ON, **news)
     assert [each.relays for each in bench.standbys] == [new]
 
