@@ -12,6 +12,7 @@ from geo_diloco.data.multiple_choice import named_questions, read_questions
 from geo_diloco.data.sources import Location, discover
 from geo_diloco.errors import ConfigError
 from geo_diloco.node import amend, extend
+from geo_diloco.runtime.storage.archive import SnapshotArchive
 from geo_diloco.tools.admin.finish import finish
 from tests.support.model_folders import save_folder
 from tests.support.multiple_choice import ROWS, write_rows
@@ -68,6 +69,7 @@ def test_the_next_stage_has_the_amended_settings_and_says_what_differs(first, tm
     first.write_text(first.read_text() + "[election]\none_machine = true\n")
     with geo_diloco.found(first, run_dir=tmp_path / "founder"):
         amend(str(tmp_path / "founder"), ["learning_rate=0.0077", "keep_every=2M", "batch_size=5"])
+        wait_until(SnapshotArchive(tmp_path / "founder/snapshots").records, "the first evaluation's snapshot")
     earlier = load_manifest(first)
     flags = "--from", tmp_path / "founder", "--device", "cpu"
 
