@@ -48,7 +48,8 @@ def replay(
         if result.replay_with:
             answer(
                 f"not replayed: {result.events_of_other_revisions} events of another revision of the protocol's core. "
-                f"They were read and match their checksums. To replay them, use {result.replay_with}."
+                f"They were read and match their checksums. To replay them, use {result.replay_with} on a copy of the "
+                "folder from before the upgrade. Do not start that release in an upgraded folder."
             )
 
 

@@ -16,10 +16,10 @@ from geo_diloco.errors import RemoteProtocolError, RunDirError
 from geo_diloco.manifest import Digest, RunId
 from geo_diloco.node.context import NodeContext
 from geo_diloco.node.folder.rundir import RunDir
-from geo_diloco.runtime.storage.chain import REPAIR, ChainCopy, base_path, read_base
+from geo_diloco.runtime.storage.chain import REPAIR, ChainCopy, LaterFormatError, base_path, read_base
 from geo_diloco.runtime.storage.disk import atomic_write
 from geo_diloco.runtime.storage.store import ChainStore
-from geo_diloco.runtime.wire.signed import LINE_BYTES_MAX, Signed, open_entry
+from geo_diloco.runtime.wire.signed import LINE_BYTES_MAX, Signed, UnknownContent, open_entry
 
 
 def damaged_path(path: Path) -> Path:
@@ -32,9 +32,14 @@ def spare_base_path(run_dir: RunDir) -> Path:
 
 
 def open_chain(run_dir: RunDir, run: RunId, log: EventLog) -> ChainCopy:
-    """Load and verify the chain, without its damaged parts. Raises OSError or RunDirError if the disk fails."""
+    """Load and verify the chain, without its damaged parts.
+
+    Raises OSError or RunDirError if the disk fails, and LaterFormatError.
+    """
     try:
         read_base(run_dir.chain, run)
+    except LaterFormatError:
+        raise
     except RunDirError:
         base = base_path(run_dir.chain)
         kept = base.replace(damaged_path(base))
@@ -62,11 +67,16 @@ def _drop_damaged_lines(path: Path, run: RunId) -> int:
     with path.open("rb") as file:
         while line := file.readline(LINE_BYTES_MAX + 1):
             line = line.rstrip(b"\n")
-            with suppress(RemoteProtocolError):
-                if open_entry(Signed.from_line(line)).header.run == run:
-                    intact.append(line + b"\n")
-                    continue
-            dropped += 1
+            try:
+                is_intact = open_entry(Signed.from_line(line)).header.run == run
+            except UnknownContent as exc:
+                raise LaterFormatError(path, exc) from exc
+            except RemoteProtocolError:
+                is_intact = False
+            if is_intact:
+                intact.append(line + b"\n")
+            else:
+                dropped += 1
     if dropped > 1 and not intact:
         raise RunDirError(
             f"{path} has no entry of this run; if the folder's manifest.json is the right one, remove the chain"

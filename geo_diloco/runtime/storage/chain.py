@@ -23,10 +23,20 @@ from geo_diloco.protocol.messages import BlobRef, Commit, Entry, Reform
 from geo_diloco.runtime.storage.disk import atomic_write
 from geo_diloco.runtime.storage.store import ChainStore, LogLocation
 from geo_diloco.runtime.wire.identity import Identity
-from geo_diloco.runtime.wire.signed import Signed, open_base, open_entry, seal_base, seal_former
+from geo_diloco.runtime.wire.signed import Signed, UnknownContent, open_base, open_entry, seal_base, seal_former
 
 Link = tuple[Signed, Entry]
 REPAIR = "start the folder's peer again, which removes the damaged lines"
+
+
+class LaterFormatError(RunDirError):
+    """A stored chain is intact but can't be parsed. Repairing it as if it were damaged would delete work."""
+
+    def __init__(self, path: Path, cause: UnknownContent) -> None:
+        super().__init__(
+            f"{path} is intact, but a later release of geo-diloco has written it ({cause.detail})",
+            remedy="use the release that last ran this folder, or a later one",
+        )
 
 
 @dataclass(frozen=True)
@@ -73,6 +83,8 @@ def read_base(log: Path, run: RunId) -> StoredBase | None:
         return StoredBase(open_base(signed, run, former), signed, proof, former)
     except FileNotFoundError:
         return None
+    except UnknownContent as exc:
+        raise LaterFormatError(base_path(log), exc) from exc
     except (OSError, ValueError, RemoteProtocolError) as exc:
         raise RunDirError(
             f"{base_path(log)} is damaged ({exc}); restore it, or remove it if another peer serves the run"
@@ -286,6 +298,8 @@ def read_log(path: Path) -> list[tuple[Digest, Entry]]:
     try:
         for signed in chain.load():
             log.append((signed.digest, open_entry(signed)))
+    except UnknownContent as exc:
+        raise LaterFormatError(path, exc) from exc
     except RemoteProtocolError as exc:
         raise RunDirError(f"the chain {path} is damaged in line {len(log) + 1}: {exc}{chain.repair}") from exc
     finally:

@@ -72,6 +72,10 @@ _BYTES_MAX: dict[str, int] = {
 }
 
 
+class UnknownContent(RemoteProtocolError):
+    """A text has a valid signature, so it is as its author wrote it, but it can't be parsed."""
+
+
 @dataclass(frozen=True, slots=True)
 class Signed:
     """A signed text. `from_line` only parses it; `open_entry` and the other `open_` functions verify it."""
@@ -349,7 +353,10 @@ def _open[T](adapter: TypeAdapter[T], signed: Signed, purpose: Purpose, *, extra
         raise RemoteProtocolError(f"the {purpose} exceeds {_BYTES_MAX[purpose]} bytes", peer=signed.signer)
     if not verify(signed.signer, _signed_bytes(purpose, body), signed.signature):
         raise RemoteProtocolError(f"the {purpose}'s signature is invalid", peer=signed.signer)
-    value = _parse(adapter, signed.body, what=purpose, peer=signed.signer, extra=extra)
+    try:
+        value = _parse(adapter, signed.body, what=purpose, peer=signed.signer, extra=extra)
+    except RemoteProtocolError as exc:
+        raise UnknownContent(exc.detail, peer=signed.signer) from exc
     try:
         _check(value)
     except _BadValue as exc:
