@@ -3,6 +3,7 @@
 import json
 import random
 import signal
+import time
 from collections import Counter
 from itertools import groupby, pairwise
 
@@ -81,6 +82,8 @@ def test_a_finished_run_goes_on_with_the_old_invite(tmp_path):
         assert peers.ended("founder") == 0
         peers.processes["founder"] = peers.processes.pop("extended")
         assert not peers.wait(lambda: peers.status("founder"), "a status")["finished"]
+        time.sleep(2 * LEASE_S + 1)  # after that, a syncer would report a missing learner
+        assert peers.wait(lambda: peers.status("founder"), "a status")["learners"] == []
         peers.start(*learner, module="tests.support.recording_learner")
         second = finish(peers)
         assert peers.stop("founder") == 0

@@ -226,6 +226,11 @@ class Ledger:
         commits = groupby(reversed(self.merged_until), key=lambda key: key[1])
         return {peer for _, keys in islice(commits, len(self.heads)) for peer, _ in keys}
 
+    def is_just_extended(self) -> bool:
+        """Return whether the roster is that of an extension, after which nothing was merged yet."""
+        is_extension = any(each.seq == self.roster_seq for each in self.amended)
+        return is_extension and all(each.seq < self.roster_seq for each in self.totals[-1:])
+
     def apply(self, entry: Entry, digest: Digest) -> None:
         """Apply an entry that `why_not` accepts."""
         if isinstance(entry, Finished) and self.finished is None:

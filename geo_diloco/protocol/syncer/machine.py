@@ -253,7 +253,8 @@ class SyncerMachine:
         self._allocator.begin(now)
         self._rounds.begin(now)
         self._closing.begin(now)
-        self._awaited = dict.fromkeys(sorted(self._ledger.recent_contributors()), now)
+        if not self._ledger.is_just_extended():  # the run's end has sent its learners away
+            self._awaited = dict.fromkeys(sorted(self._ledger.recent_contributors()), now)
 
     def end(self, reason: Text) -> list[Effect]:
         """End the term: drop all undecided contributions and tell the connected peers to look for another syncer."""
