@@ -97,7 +97,8 @@ def _propose_end(cooldown: int, mark: int, status: RunStatus, manifest: RunManif
         return Proposal(Changes(tokens=end))
     end = min(end, _token_limit(status) or end)
     in_force = status.rules["learning_rate"]
-    rate = float(in_force.value) if in_force.amended_at is None else None  # no plan may change it any more
+    is_held = in_force.amended_at is not None or manifest.rules().plans_for_usual_fleet  # that plan holds it itself
+    rate = None if is_held else float(in_force.value)  # no plan may change it any more
     return Proposal(Changes(tokens=end, minutes=0.0, commits=0, learning_rate=rate, cooldown_from=mark))
 
 

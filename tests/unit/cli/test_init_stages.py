@@ -119,7 +119,11 @@ def test_the_next_stage_reads_the_corpus_as_the_earlier_one_did(first, tmp_path,
 @pytest.mark.slow
 @pytest.mark.usefixtures("direct_peers")
 @pytest.mark.parametrize("chosen", [None, 0.0077])
-def test_a_cooldown_does_not_fix_the_next_stages_rate(first, tmp_path, chosen):
+@pytest.mark.parametrize("is_fine_tune", [False, True])
+def test_a_cooldown_does_not_fix_the_next_stages_rate(first, tmp_path, chosen, is_fine_tune):
+    if is_fine_tune:
+        flags = "--model", tmp_path / "tiny", "--data", tmp_path / "corpus.txt", "--device", "cpu"
+        command("init", first, *flags, "--force")
     folder = tmp_path / "founder"
     with geo_diloco.found(first, run_dir=folder) as founder, geo_diloco.join(founder.invite) as peer:
         model = peer.build_model()
@@ -127,6 +131,9 @@ def test_a_cooldown_does_not_fix_the_next_stages_rate(first, tmp_path, chosen):
         wait_until(lambda: founder.status()["learners"], "the learner")
         amend(str(folder), [f"learning_rate={chosen}" if chosen else "keep_every=2M"])
         finish(str(folder), cooldown=100_000)
+        wait_until(lambda: founder.status()["rules"]["cooldown_from"]["value"], "the cooldown")
+        is_fixed = founder.status()["rules"]["learning_rate"]["amended_at"] is not None
+    assert is_fixed == bool(chosen or is_fine_tune)
     command("init", tmp_path / "next.toml", "--from", folder, "--device", "cpu")
     later = load_manifest(tmp_path / "next.toml")
     assert later.inner.learning_rate == (chosen or load_manifest(first).inner.learning_rate)
