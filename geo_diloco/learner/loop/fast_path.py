@@ -45,7 +45,10 @@ GRAPH_ROOM = 1.25
 """The memory of two compiled passes, over that of a plain one."""
 SLOWDOWN_MAX = 1.05
 """A stage that takes longer by this factor is slower. A smaller difference may be chance."""
-COMPILER_NEEDS = "it needs a C and C++ compiler, Python's headers and, for a GPU, Triton (on Windows, triton-windows)"
+COMPILER_NEEDS = (
+    "it needs Python's headers, and on a CPU a C++ compiler, or on a GPU a C compiler and Triton "
+    "(on Windows, triton-windows)"
+)
 
 type LossFunction = Callable[[nn.Module, Batch | StagedBatch, SliceLoss | None], Tensor]
 
@@ -171,8 +174,8 @@ class FastPath:
     ) -> None:
         if isinstance(trial, Exception):
             if is_forced and is_compiler_failure(trial):
-                problem = f"--compile failed ({one_line(trial)}); {COMPILER_NEEDS}"
-                raise ConfigError(problem, remedy="install what is missing, or leave it out") from trial
+                problem = f"--compile failed ({_cause_text(trial)}); {COMPILER_NEEDS}"
+                raise ConfigError(problem, remedy="install what is missing, or leave out --compile") from trial
             return self._give_up(_failure_text(trial))
         if self._compiled is None:  # it ran out of memory
             return None
@@ -291,4 +294,9 @@ def _is_transformer(model: nn.Module) -> bool:
 
 
 def _failure_text(error: Exception) -> str:
-    return f"compiling failed ({one_line(error)})" + f"; {COMPILER_NEEDS}" * is_compiler_failure(error)
+    return f"compiling failed ({_cause_text(error)})" + f"; {COMPILER_NEEDS}" * is_compiler_failure(error)
+
+
+def _cause_text(error: Exception) -> str:
+    """Leave out the advice for debugging in which torch wraps the error of a compiler."""
+    return one_line(getattr(error, "inner_exception", error))

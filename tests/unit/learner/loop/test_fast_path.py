@@ -222,7 +222,7 @@ def test_a_slower_model_is_kept_only_with_the_flag(monkeypatch):
 
 def test_the_flag_makes_a_failure_an_error(monkeypatch):
     monkeypatch.setattr(compiling, "generate_kernels", fail_to_compile)
-    with pytest.raises(ConfigError, match=r"--compile failed.*no gcc"):
+    with pytest.raises(ConfigError, match=r"--compile failed \(\w+: no gcc\); it needs"):
         Peer([tokens()], compile=True).train()
 
 
