@@ -353,10 +353,7 @@ def _open[T](adapter: TypeAdapter[T], signed: Signed, purpose: Purpose, *, extra
         raise RemoteProtocolError(f"the {purpose} exceeds {_BYTES_MAX[purpose]} bytes", peer=signed.signer)
     if not verify(signed.signer, _signed_bytes(purpose, body), signed.signature):
         raise RemoteProtocolError(f"the {purpose}'s signature is invalid", peer=signed.signer)
-    try:
-        value = _parse(adapter, signed.body, what=purpose, peer=signed.signer, extra=extra)
-    except RemoteProtocolError as exc:
-        raise UnknownContent(exc.detail, peer=signed.signer) from exc
+    value = _parse(adapter, signed.body, what=purpose, peer=signed.signer, extra=extra, error=UnknownContent)
     try:
         _check(value)
     except _BadValue as exc:
@@ -364,15 +361,21 @@ def _open[T](adapter: TypeAdapter[T], signed: Signed, purpose: Purpose, *, extra
     return with_own_steps(value)
 
 
-def _parse[T](adapter: TypeAdapter[T], text: str | bytes, *, what: str, peer: str, extra: ExtraValues = "forbid") -> T:
+def _parse[T](
+    adapter: TypeAdapter[T],
+    text: str | bytes,
+    *,
+    what: str,
+    peer: str,
+    extra: ExtraValues = "forbid",
+    error: type[RemoteProtocolError] = RemoteProtocolError,
+) -> T:
     try:
         return adapter.validate_json(text, strict=True, extra=extra)
     except ValidationError as exc:
         first = exc.errors(include_url=False, include_context=False, include_input=False)[0]
         place = ".".join(str(part)[:40] for part in first["loc"][:6])
-        raise RemoteProtocolError(
-            f"invalid {what} at {place or 'the top level'}: {first['msg'][:200]}", peer=peer
-        ) from exc
+        raise error(f"invalid {what} at {place or 'the top level'}: {first['msg'][:200]}", peer=peer) from exc
     except (ValueError, RecursionError) as exc:
         raise RemoteProtocolError(f"{what} is not valid JSON text", peer=peer) from exc
 
