@@ -25,16 +25,22 @@ def learners() -> list[PeerState]:
 
 
 def wait_merged(job: Torchrun, previous: PeerState | None = None) -> PeerState:
-    """Wait until a new rank 0 has had work merged."""
+    """Wait until a new rank 0 has trained, and has had work merged since."""
+
+    def wait_for(condition) -> PeerState:
+        def holds() -> bool:
+            assert job.process.poll() is None, job.output
+            return any(each.state == "training" and condition(each) for each in learners())
+
+        wait_until(holds, "merged work")
+        (state,) = learners()
+        return state
+
     pid, tokens = (0, 0) if previous is None else (previous.pid, previous.tokens_merged)
-
-    def is_merged() -> bool:
-        assert job.process.poll() is None, job.output
-        return any(each.pid != pid and each.state == "training" and each.tokens_merged > tokens for each in learners())
-
-    wait_until(is_merged, "merged work")
-    (state,) = learners()
-    return state
+    # A restarted rank 0 reports its predecessor's last merges while the ranks still connect.
+    began = wait_for(lambda each: each.pid != pid and each.tokens_merged > tokens)
+    stepped = wait_for(lambda each: each.steps > began.steps)
+    return wait_for(lambda each: each.tokens_merged > stepped.tokens_merged)
 
 
 def test_two_nodes_rejoin_as_the_same_peer_after_either_rank_is_killed(founder: Founder) -> None:
