@@ -29,6 +29,7 @@ class DiskQuota:
     def __init__(self, limit: int, measure: Callable[[], int]) -> None:
         self._limit, self._measure = limit, measure
         self._lock = threading.Lock()
+        self._measuring = threading.Lock()
         self._used = measure()
 
     def add(self, num_bytes: int) -> None:
@@ -37,8 +38,9 @@ class DiskQuota:
 
     def refresh(self) -> None:
         """Measure the folder again. This can be slow."""
-        before = self._used
-        self.add(self._measure() - before)
+        with self._measuring:  # two measurements that overlap would each add the same difference
+            before = self._used
+            self.add(self._measure() - before)
 
     @property
     def free_bytes(self) -> int:

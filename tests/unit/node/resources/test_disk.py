@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import errno
 import io
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -44,6 +47,37 @@ def test_the_limit_covers_the_folder_and_is_reported_once(tmp_path: Path) -> Non
     full, recovered = console.getvalue().splitlines()
     assert "refuses contributions" in full
     assert "space again" in recovered
+
+
+@pytest.mark.parametrize(("before", "after"), [(10, 35), (35, 20)])
+def test_measurements_that_overlap_count_a_change_once(before, after):
+    """The monitor polls while a learner that has just written a checkpoint measures too."""
+    both_measure, size = threading.Barrier(2), before
+
+    def measure():
+        if size == after:
+            with suppress(threading.BrokenBarrierError):  # the other one waits for its turn
+                both_measure.wait(timeout=0.2)
+        return size
+
+    quota = DiskQuota(50, measure)
+    size = after
+    with ThreadPoolExecutor(2) as pool:
+        list(pool.map(DiskQuota.refresh, [quota, quota]))
+    assert quota.free_bytes == 50 - after
+
+
+def test_a_blob_is_counted_while_the_folder_is_measured():
+    sizes = [10, 20]
+
+    def measure():
+        if len(sizes) == 1:
+            quota.add(5)
+        return sizes.pop(0)
+
+    quota = DiskQuota(50, measure)
+    quota.refresh()
+    assert quota.free_bytes == 25
 
 
 def test_only_repeats_and_other_peers_disks_are_hidden(tmp_path: Path) -> None:
