@@ -38,6 +38,11 @@ CHUNK_BYTES = 1 << 20
 SHARES_MAX = 4096
 SHARES_WANTED = 256
 """The number of shares to aim for in a small corpus, by making each share smaller."""
+SERVED_SHARE_BYTES = 8 << 10
+"""A served corpus gets shares beyond `SHARES_WANTED` only if each has this much.
+
+Its chunks are no larger than its shares, and each chunk costs a signed request and a synced file.
+"""
 WIDE_SHARES = 128
 """A run from scratch has no more shares than this until its chunks have the largest size.
 
@@ -306,6 +311,9 @@ class IndexBuilder:
         unit, measured = sequence_bytes(spec), max(1, self.corpus_bytes // max(1, sequences))
         self._unit = unit = measured if sequences and (files.is_chat or measured > 1.5 * unit) else unit
         self._num_shares = _shares_for(spec, self.corpus_bytes // unit)
+        if publish is not None and not files.is_chat:
+            most = max(spec.num_shares, SHARES_WANTED, self.corpus_bytes // SERVED_SHARE_BYTES)
+            self._num_shares = min(self._num_shares, most)
         self._chunk_bytes = max(min(CHUNK_BYTES, self.corpus_bytes // self._num_shares), 4 * unit)
         local_block = max(self._chunk_bytes // BLOCKS_PER_CHUNK, 4 * unit, BLOCK_BYTES_MIN)
         if files.is_chat:

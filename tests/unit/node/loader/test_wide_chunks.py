@@ -5,8 +5,9 @@ from contextlib import closing
 
 import pytest
 
+from geo_diloco.data.chunks import content_digest
 from geo_diloco.data.index import CHUNK_BYTES, SHARES_PER_CHUNK_MAX, WIDE_SHARES, FileList, IndexBuilder
-from geo_diloco.data.sources import DataFile
+from geo_diloco.data.sources import DataFile, Location, discover
 from geo_diloco.manifest import AdaptiveSpec, DataSpec
 from geo_diloco.node.corpus_index import read_index
 from tests.support.indexed_run import Run, rows_in, write
@@ -19,7 +20,7 @@ def test_a_planned_run_has_fewer_and_larger_chunks_of_the_same_text(tmp_path):
     plain = Run(tmp_path / "plain", corpus, serve=True)
     planned = Run(tmp_path / "planned", corpus, adaptive=AdaptiveSpec(mu=0.0), serve=True)
     narrow, wide = (read_index(run.manifest, run.folder.assets) for run in (plain, planned))
-    assert narrow.num_chunks > 2 * WIDE_SHARES
+    assert narrow.num_chunks == 2 * WIDE_SHARES
     assert wide.num_shares == planned.manifest.data.leased_shares == WIDE_SHARES
     assert wide.num_chunks == WIDE_SHARES // SHARES_PER_CHUNK_MAX
     assert (wide.train, wide.heldout, wide.block_bytes) == (narrow.train, narrow.heldout, narrow.block_bytes)
@@ -52,3 +53,21 @@ def test_shares_divide_chunks_evenly_and_no_chunk_outgrows_the_limit(tmp_path, m
     assert index.num_chunks == chunks
     assert index.num_shares == max(num_shares, WIDE_SHARES)
     assert index.chunk(0).stop <= CHUNK_BYTES
+
+
+@pytest.mark.parametrize(
+    ("mebibytes", "length", "num_shares", "served", "unserved"),
+    [(2, 16, 8, 256, 2048), (8, 16, 8, 1024, 4096), (2, 16, 512, 512, 2048), (8, 128, 8, 1024, 1024)],
+)
+def test_short_rows_do_not_split_a_served_corpus_into_tiny_downloads(
+    tmp_path, mebibytes, length, num_shares, served, unserved
+):
+    corpus = tmp_path / "corpus.txt"
+    corpus.write_text((mebibytes << 14) * (62 * "." + "\n\n"))
+    spec = DataSpec(source=str(corpus), sequence_length=length, num_shares=num_shares)
+    files = FileList.of(discover(Location(spec.source), spec))
+    for publish, count in ((lambda blob: (content_digest(blob), len(blob)), served), (None, unserved)):
+        builder = IndexBuilder(files, spec, publish=publish)
+        with closing(builder.reader):
+            index = builder.build(0, scan=False)
+        assert (index.num_chunks, index.num_shares) == (count, count)
