@@ -311,7 +311,7 @@ class IndexBuilder:
         unit, measured = sequence_bytes(spec), max(1, self.corpus_bytes // max(1, sequences))
         self._unit = unit = measured if sequences and (files.is_chat or measured > 1.5 * unit) else unit
         self._num_shares = _shares_for(spec, self.corpus_bytes // unit)
-        if publish is not None and not files.is_chat:
+        if spec.serve and not files.is_chat:
             most = max(spec.num_shares, SHARES_WANTED, self.corpus_bytes // SERVED_SHARE_BYTES)
             self._num_shares = min(self._num_shares, most)
         self._chunk_bytes = max(min(CHUNK_BYTES, self.corpus_bytes // self._num_shares), 4 * unit)

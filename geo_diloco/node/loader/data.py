@@ -6,6 +6,7 @@ import functools
 import threading
 from collections.abc import Callable
 from contextlib import ExitStack, closing, suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Literal, NamedTuple
 
@@ -270,8 +271,9 @@ class PeerData:
             size = found.sequences(spec.sequence_length, packing=bool(spec.chat and spec.chat.packing))
         heldout = heldout_sequences(self._manifest, files, size)
         in_order = read_summary(self._folder.assets).leads_in_order and part == leading(spec)
+        unserved = replace(spec, serve=False)
         opened = open_files(
-            files, spec, encoder, heldout_sequences=heldout, cache=cache, sequences=size, in_order=in_order
+            files, unserved, encoder, heldout_sequences=heldout, cache=cache, sequences=size, in_order=in_order
         )
         opened.own_sequences = size
         return opened

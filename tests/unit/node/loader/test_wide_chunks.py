@@ -2,12 +2,13 @@
 
 from collections import Counter
 from contextlib import closing
+from dataclasses import replace
 
 import pytest
 
-from geo_diloco.data.chunks import content_digest
 from geo_diloco.data.index import CHUNK_BYTES, SHARES_PER_CHUNK_MAX, WIDE_SHARES, FileList, IndexBuilder
 from geo_diloco.data.sources import DataFile, Location, discover
+from geo_diloco.data.tokens import _open_source
 from geo_diloco.manifest import AdaptiveSpec, DataSpec
 from geo_diloco.node.corpus_index import read_index
 from tests.support.indexed_run import Run, rows_in, write
@@ -66,8 +67,27 @@ def test_short_rows_do_not_split_a_served_corpus_into_tiny_downloads(
     corpus.write_text((mebibytes << 14) * (62 * "." + "\n\n"))
     spec = DataSpec(source=str(corpus), sequence_length=length, num_shares=num_shares)
     files = FileList.of(discover(Location(spec.source), spec))
-    for publish, count in ((lambda blob: (content_digest(blob), len(blob)), served), (None, unserved)):
-        builder = IndexBuilder(files, spec, publish=publish)
+    for serve, count in ((True, served), (False, unserved)):
+        builder = IndexBuilder(files, replace(spec, serve=serve))
         with closing(builder.reader):
             index = builder.build(0, scan=False)
         assert (index.num_chunks, index.num_shares) == (count, count)
+
+
+def test_a_served_corpus_of_short_rows_gives_the_same_sequences_outside_its_run(tmp_path):
+    corpus = write(tmp_path / "corpus.jsonl", ROWS)
+    run = Run(tmp_path, corpus, serve=True)
+    spec = replace(run.manifest.data, source=str(corpus))
+    with closing(_open_source(spec, run.manifest.evaluation.sequences)) as source:
+        rows = rows_in(row for share in range(spec.leased_shares) for row, _ in source.sequences(share, 0, 0))
+    assert len(rows) > 0.5 * len(ROWS)
+    assert rows == run.epoch()
+
+
+def test_a_learners_own_data_is_split_alike_whether_or_not_the_run_serves_a_corpus(tmp_path):
+    corpus, own = write(tmp_path / "corpus.jsonl", ROWS[:100]), write(tmp_path / "own" / "own.jsonl", ROWS)
+    read = []
+    for serve in (True, False):
+        with closing(Run(tmp_path / str(serve), corpus, serve=serve).data(data_dir=own.parent).open()) as source:
+            read.append([row.tolist() for row, _ in source.sequences(0, 0, 0)])
+    assert read[0] == read[1] != []
