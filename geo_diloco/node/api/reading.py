@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 import threading
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 
 from torch import Tensor
 
@@ -13,7 +14,7 @@ from geo_diloco.data.chat.batch import Batch, as_batch
 from geo_diloco.data.chat.splitting import StepSplitter
 from geo_diloco.data.streaming import DataSource
 from geo_diloco.data.tokens import TokenStream
-from geo_diloco.errors import UserError
+from geo_diloco.errors import BlobError, UserError
 from geo_diloco.learner.integrations.rows import RowSource
 from geo_diloco.learner.port import RunSchedule
 from geo_diloco.learner.step import Learner
@@ -21,6 +22,7 @@ from geo_diloco.learner.step_size import SEQUENCE_PARTS, StepSizer, step_clock
 from geo_diloco.node.api.session import PeerSession
 from geo_diloco.node.api.sidecar import learner_settings
 from geo_diloco.node.control.limits import UsageLimits
+from geo_diloco.node.folder.rundir import STANDBY_FOLDER, RunDir
 from geo_diloco.node.handlers.learner import LearnerHandler
 from geo_diloco.node.loader.ahead import read_ahead
 from geo_diloco.node.loader.batches import LeasedBatches, SequenceSource
@@ -28,6 +30,7 @@ from geo_diloco.node.loader.data import PeerData
 from geo_diloco.node.resources.batch_limit import BatchLimit
 from geo_diloco.protocol.effects import StartTraining
 from geo_diloco.protocol.messages import BlobRef
+from geo_diloco.runtime.storage.assets import read_only_blobs
 from geo_diloco.runtime.storage.store import BlobStore
 
 
@@ -39,6 +42,7 @@ class PeerReader:
         self._session = session
         self._manifest = join.manifest
         self._downloader = join.downloader()
+        self._standby_blobs = read_only_blobs(RunDir(session.run_dir.root / STANDBY_FOLDER).assets)
         self._downloads = BlobStore(session.run_dir.cache / "downloads")
         self._downloads.sweep(())
         self._downloading: set[BlobRef] = set()
@@ -197,7 +201,13 @@ class PeerReader:
         return self._source
 
     def _fetch_chunk(self, ref: BlobRef) -> bytes:
-        """Download a chunk of a served corpus. Only its tokens are cached. Thread-safe."""
+        """Return a chunk of a served corpus, from the disk if this learner's standby has it. Thread-safe."""
+        with suppress(BlobError):
+            return self._standby_blobs.get(ref)
+        return self._download_chunk(ref)
+
+    def _download_chunk(self, ref: BlobRef) -> bytes:
+        """Only the chunk's tokens are cached."""
         with self._download_ended:  # chunks with the same content share one file
             self._download_ended.wait_for(lambda: ref not in self._downloading)
             self._downloading.add(ref)

@@ -23,6 +23,11 @@ def ref_of(asset: Asset) -> BlobRef:
     return BlobRef(Digest(asset.digest), asset.size)
 
 
+def read_only_blobs(root: Path) -> BlobStore:
+    """Return the stored blobs of an asset folder that another process owns, and that may not exist yet."""
+    return BlobStore(root / _BLOBS, is_read_only=True)
+
+
 class BlobOrigin(Protocol):
     """Makes blobs from files outside the store."""
 
