@@ -6,6 +6,7 @@ import shutil
 import signal
 import sysconfig
 from contextlib import suppress
+from itertools import batched
 from pathlib import Path
 
 import pytest
@@ -61,20 +62,32 @@ class LabRun(GroupRun):
         return {mark: each for each in SnapshotArchive(self.folder / "snapshots").records() for mark in each.marks}
 
 
+def split_package(package):
+    """Return a package's text without every 40th passage of 20 lines, and those passages."""
+    text = b"".join(each.read_bytes() for each in sorted((LIBRARY / package).glob("*.py")))
+    passages = [b"".join(lines) for lines in batched(text.splitlines(keepends=True), 20, strict=False)]
+    unseen = passages[::40]
+    del passages[::40]
+    return b"".join(passages), b"".join(unseen)
+
+
 def write_inputs(root):
+    """The unseen text is of the kind that the run trains on. On other text, a cooldown's gain is within the noise."""
+    unseen = {}
     for source, packages in (("code", ("asyncio", "logging")), ("mail", ("email",))):
         (root / "copy" / source).mkdir(parents=True)
         for package in packages:
-            text = b"".join(each.read_bytes() for each in sorted((LIBRARY / package).glob("*.py")))
+            text, unseen[package] = split_package(package)
             (root / "copy" / source / f"{package}.txt").write_bytes(text)
         shutil.copytree(root / "copy" / source, root / source)
-    (root / "unseen.txt").write_bytes((LIBRARY / "argparse.py").read_bytes()[: 300 * (LENGTH - 1)])
+    (root / "unseen.txt").write_bytes((unseen["asyncio"] + unseen["email"])[: 300 * (LENGTH - 1)])
     sizes = {"hidden_size": 32, "intermediate_size": 64, "num_hidden_layers": 1, "num_attention_heads": 2}
     LlamaConfig(vocab_size=256, **sizes).save_pretrained(root / "tiny")
 
 
 def plain_loss(folder):
-    tokens = torch.tensor(list((folder.parent / "unseen.txt").read_bytes())).unfold(0, LENGTH, LENGTH - 1)
+    text = (folder.parent / "unseen.txt").read_bytes() + b"\n"  # `evaluate` ends a document with it
+    tokens = torch.tensor(list(text)).unfold(0, LENGTH, LENGTH - 1)
     with torch.no_grad():
         return AutoModelForCausalLM.from_pretrained(folder)(input_ids=tokens, labels=tokens).loss.item()
 
