@@ -4,7 +4,7 @@
     bfloat16 weights            half_weights.py         a transformers model in one process, with memory to spare
     CUDA graphs                 devices/graphs.py       short passes, on a card that has room for two
 
-A stage is kept only if it gives the plain results on the first batch, and is no slower.
+A stage is kept only if it gives the plain results on the first batch. The stages together must be no slower.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ GRAPH_SECONDS_MAX = 0.3
 GRAPH_ROOM = 1.25
 """The memory of two compiled passes, over that of a plain one."""
 SLOWDOWN_MAX = 1.05
-"""A stage that takes longer by this factor is slower. A smaller difference may be chance."""
+"""A pass that takes longer by this factor is slower. A smaller difference may be chance."""
 COMPILER_NEEDS = (
     "it needs Python's headers, and on a CPU a C++ compiler, or on a GPU a C compiler and Triton "
     "(on Windows, triton-windows)"
@@ -219,12 +219,15 @@ class FastPath:
         return compiled.failure or trial
 
     def _with_graphs(self, passes: Passes, rows: Batch, plain: Trial, compiled: Trial) -> Trial:
-        """Return the trial with graphs if they are kept, and otherwise `compiled`."""
+        """Return the trial with graphs if they are kept, and otherwise `compiled`.
+
+        Their time does not decide. They launch the same kernels, and gain most later, when merges keep the host busy.
+        """
         if not self.copies_weights or compiled.seconds > GRAPH_SECONDS_MAX or not self._has_room_for_graphs():
             return compiled
         self._uses_graphs = True
         trial = self._trial(passes, rows)
-        if self._uses_graphs and trial.seconds <= SLOWDOWN_MAX * compiled.seconds and not difference(trial, plain):
+        if self._uses_graphs and not difference(trial, plain):
             return trial
         self._uses_graphs = False
         self.release()

@@ -296,6 +296,16 @@ def test_graphs_are_replayed_on_new_rows_and_made_again_after_a_pause(recordings
     assert_like_plain(peer, 0.05)
 
 
+def test_graphs_are_kept_although_another_program_slowed_their_trial(monkeypatch, recordings):
+    seconds = iter([0.2, 0.08, 0.12])  # plain, compiled, and with graphs
+    monkeypatch.setattr(fast_path, "SLOWDOWN_MAX", 1.05)
+    monkeypatch.setattr(
+        fast_path, "run_trial", lambda *steps: self_check.run_trial(*steps)._replace(seconds=next(seconds))
+    )
+    peer = Peer([tokens()], dtype=torch.bfloat16).train()
+    assert "with CUDA graphs: a pass takes 120 ms instead of 200 ms" in peer.verdict
+
+
 def test_the_graphs_are_bounded_and_make_room_once_their_shapes_are_gone(recordings):
     cache = graphs.GraphCache(torch.device("cpu"))
 
