@@ -27,7 +27,10 @@ from benchmarks.gpu.product import end_tree
 
 ROOT = Path(__file__).resolve().parents[2]
 Wave = dict[str, str]
-"""The jobs whose memory fits the card together, in the order of their turns. Each has a module and its arguments."""
+"""The jobs whose memory fits the card together, in the order of their turns. Each has a module and its arguments.
+
+A learner that waits for its turn falls behind with its merges, so the main jobs each have a wave to themselves.
+"""
 
 
 class Part(NamedTuple):
@@ -46,23 +49,27 @@ FLEET = "product 7M --init='--tokens 96M --learners 8'"
 OTHER = "--card-gb 45 --seconds 12"
 PARTS = {
     "135M": Part([{
+        "join-135M": f"{SMALL} --seconds 60",
+    }, {
+        "lora-135M": f"{LORA} 135M --seconds 30 --warm-steps 40",
+    }, {
         "plain-135M": "baselines 135M --rows 32",
         "trl-135M": "trl_lora 135M",
         "trl-liger-135M": "trl_lora 135M --liger",
         "trl-compile-135M": "trl_lora 135M --compile",
-        "lora-135M": f"{LORA} 135M --seconds 12 --warm-steps 40",
-        "join-135M": f"{SMALL} --seconds 25",
         "before-lora-135M": f"{LORA} 135M --seconds 5 --warm-steps 0",
         "before-135M": f"{SMALL} --seconds 10 --warm-steps 0",
     }]),
     "1.2B": Part([{
+        "join-1.2B": f"{LARGE} --seconds 60",
+    }, {
+        "lora-1.2B": f"{LORA} 1.2B --seconds 20 --warm-steps 30",
+    }, {
         "plain-1.2B": "baselines 1.2B --rows 64 --passes 4",
         "trl-1.2B": "trl_lora 1.2B",
         "trl-liger-1.2B": "trl_lora 1.2B --liger",
-        "lora-1.2B": f"{LORA} 1.2B --seconds 10 --warm-steps 30",
+        "trl-compile-1.2B": "trl_lora 1.2B --compile",
         "before-lora-1.2B": f"{LORA} 1.2B --seconds 5 --warm-steps 0",
-    }, {
-        "join-1.2B": f"{LARGE} --seconds 35",
     }, {
         "before-1.2B": f"{LARGE} --seconds 15 --warm-steps 0",
     }]),

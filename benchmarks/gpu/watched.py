@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import sys
 import time
+from collections import deque
 from contextlib import ExitStack
 from typing import Any, TextIO
 
@@ -35,7 +36,34 @@ def emulate_card(gigabytes: float) -> None:
     torch.cuda.mem_get_info = memory
 
 
-def watch(log: TextIO, warm_steps: int) -> None:
+class StepLog:
+    """Writes a step's figures once the device has done it. The host runs ahead, so its clock is not the steps'."""
+
+    def __init__(self, file: TextIO) -> None:
+        self._file = file
+        self._pending: deque[tuple[dict[str, float], torch.cuda.Event]] = deque()
+        self._first: tuple[float, torch.cuda.Event] | None = None
+
+    def add(self, figures: dict[str, float]) -> None:
+        if not torch.cuda.is_initialized():
+            self._write(figures, time.time())
+            return
+        done = torch.cuda.Event(enable_timing=True)
+        done.record()
+        if self._first is None:
+            done.synchronize()
+            self._first = time.time(), done
+        first_at, first = self._first
+        self._pending.append((figures, done))
+        while self._pending and self._pending[0][1].query():
+            figures, done = self._pending.popleft()
+            self._write(figures, first_at + first.elapsed_time(done) / 1000)
+
+    def _write(self, figures: dict[str, float], at: float) -> None:
+        print(json.dumps({"at": at} | figures), file=self._file, flush=True)
+
+
+def watch(log: StepLog, warm_steps: int) -> None:
     train, step = builtin.train, Learner.step
     process = psutil.Process()
     waited_s = 0.0
@@ -59,11 +87,11 @@ def watch(log: TextIO, warm_steps: int) -> None:
     def logged_step(learner: Learner, tokens: int, loss: Any = None) -> bool:
         began = time.time()
         should_end = step(learner, tokens, loss)
-        figures = {"at": time.time(), "tokens": tokens, "inside_s": time.time() - began, "waited_s": waited_s}
+        figures = {"tokens": tokens, "inside_s": time.time() - began, "waited_s": waited_s}
         figures["host_bytes"] = process.memory_info().rss
         if torch.cuda.is_initialized() and learner.num_steps % 16 == 4:  # these take a millisecond
-            figures |= {"device_bytes": torch.cuda.memory_reserved(), "peak_bytes": torch.cuda.max_memory_reserved()}
-        print(json.dumps(figures), file=log, flush=True)
+            figures |= {"device_bytes": torch.cuda.memory_reserved(), "peak_bytes": torch.cuda.max_memory_allocated()}
+        log.add(figures)
         if learner.num_steps == warm_steps:
             turns.take_turn()
             learner._restart_step_clock()
@@ -79,5 +107,5 @@ if __name__ == "__main__":
     sys.argv[1:] = words
     emulate_card(float(card))
     with open(path, "w") as file:
-        watch(file, int(warm))
+        watch(StepLog(file), int(warm))
         main()
