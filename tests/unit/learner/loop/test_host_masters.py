@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import pytest
 import torch
+from torch.nn.utils import get_total_norm
 
 from geo_diloco.config import PeerConfig
 from geo_diloco.learner.checkpoint.store import load_learner, save_learner
 from geo_diloco.learner.evaluation.heldout import heldout_loss
-from geo_diloco.learner.loop import host_masters
+from geo_diloco.learner.loop import builtin, host_masters
 from geo_diloco.learner.loop.builtin import mixed_precision, train
 from geo_diloco.learner.port import CatchUpOrder, FinishOrder, SampleOrder
 from geo_diloco.learner.step import Learner, LearnerSetup
@@ -90,7 +91,9 @@ def with_merges(peer):
 @pytest.mark.parametrize("device", DEVICES)
 @pytest.mark.parametrize("optimizer", ["muon", "adamw"])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float16], ids=str)
-def test_the_same_steps_and_merges_give_the_same_weights_state_and_deltas(device, optimizer, dtype):
+def test_the_same_steps_and_merges_give_the_same_weights_state_and_deltas(monkeypatch, device, optimizer, dtype):
+    """Both sum the norm for clipping on the CPU, because a GPU adds in another order, and so rounds otherwise."""
+    monkeypatch.setattr(builtin, "_gradient_norm", lambda weights: get_total_norm([p.grad.cpu() for p in weights]))
     options = {"device": device, "dtype": dtype, "optimizer": optimizer, "clip": 0.5}
     usual, split = (with_merges(SplitPeer(range(5), on_host=each, **options)) for each in (False, True))
     torch.testing.assert_close(split.trained(), usual.trained(), rtol=0, atol=0)
