@@ -58,7 +58,10 @@ def was_refused_before_training(run, output):
 
 
 def answers_stop(journey, export):
-    """The export's own generation config must end the answers, at the right token."""
+    """The export's own generation config must end the answers, at the right token.
+
+    Each prompt includes its answer's random word. All 16 are unlikely there, so a greedy choice is left to chance.
+    """
     tokenizer = export.tokenizer
     settings = export.model.generation_config
     if (export.folder / "generation_config.json").exists():  # peft does not read an adapter's
@@ -68,7 +71,7 @@ def answers_stop(journey, export):
         assert end_of_answer in torch.tensor(settings.eos_token_id).view(-1)
     end = end_of_answer if journey.data.is_chat else tokenizer.eos_token_id
     examples = [models.encode(tokenizer, *pair, is_chat=journey.data.is_chat) for pair in task.examples()[1]]
-    prompts = torch.tensor([tokens[:start] for tokens, start in examples if start == examples[0][1]][:8])
+    prompts = torch.tensor([tokens[: start + 2] for tokens, start in examples if start == examples[0][1]][:8])
     limit = 2 * (len(examples[0][0]) - examples[0][1])
     settings.update(max_new_tokens=limit, do_sample=False, pad_token_id=end)
     mask = torch.ones_like(prompts)
