@@ -173,7 +173,7 @@ def _time_lines(request: RunRequest, plan: ServerPlan, fleet: _Estimate) -> list
         amount = "only minutes" if seconds < ALONE_SECONDS_MAX else duration_text(seconds)
         lines.append(
             f"  One rented H100 would take {amount} for this budget. That is an estimate from "
-            f"{SITE_GPU_FLOPS / 1e12:g} TFLOP/s: we have measured no GPU."
+            f"{SITE_GPU_FLOPS / 1e12:g} TFLOP/s, and a small model reaches less."
         )
     return lines + (_worth_lines(request, plan, fleet) if recipe.learners > 1 else [])
 
