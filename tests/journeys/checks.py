@@ -58,9 +58,9 @@ def was_refused_before_training(run, output):
 
 
 def answers_stop(journey, export):
-    """The export's own generation config must end the answers, at the right token.
+    """After each whole answer, the export must give the right end token, and its own generation config must stop there.
 
-    Each prompt includes its answer's random word. All 16 are unlikely there, so a greedy choice is left to chance.
+    How well it knows the words before that is judged by its loss.
     """
     tokenizer = export.tokenizer
     settings = export.model.generation_config
@@ -70,15 +70,13 @@ def answers_stop(journey, export):
     if journey.data.is_chat or journey.training.continues_adapter:
         assert end_of_answer in torch.tensor(settings.eos_token_id).view(-1)
     end = end_of_answer if journey.data.is_chat else tokenizer.eos_token_id
-    examples = [models.encode(tokenizer, *pair, is_chat=journey.data.is_chat) for pair in task.examples()[1]]
-    prompts = torch.tensor([tokens[: start + 2] for tokens, start in examples if start == examples[0][1]][:8])
-    limit = 2 * (len(examples[0][0]) - examples[0][1])
-    settings.update(max_new_tokens=limit, do_sample=False, pad_token_id=end)
-    mask = torch.ones_like(prompts)
-    output = export.model.generate(input_ids=prompts, attention_mask=mask, generation_config=settings)
-    answers = output[:, prompts.shape[1] :]
-    assert answers.shape[1] < limit, tokenizer.batch_decode(answers)
-    assert (answers[:, -1] == end).all(), tokenizer.batch_decode(answers)
+    settings.update(max_new_tokens=2, do_sample=False, pad_token_id=end)
+    for pair in task.examples()[1]:
+        tokens, _ = models.encode(tokenizer, *pair, is_chat=journey.data.is_chat)
+        prompt = torch.tensor([tokens[:-1]])
+        mask = torch.ones_like(prompt)
+        (output,) = export.model.generate(input_ids=prompt, attention_mask=mask, generation_config=settings)
+        assert output.tolist() == [*tokens[:-1], end], tokenizer.decode(output)
 
 
 def evaluate_agrees(run, export):
