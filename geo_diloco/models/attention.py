@@ -48,8 +48,6 @@ class ExampleBounds:
     longest: int
     lengths: list[int] | None = None
     """None if only the device knows them."""
-    window: int | None = None
-    """How many tokens each one sees, with itself. Only `_flash` implements it."""
 
     @classmethod
     def of(cls, lengths: list[int], device: torch.device) -> ExampleBounds:
@@ -60,7 +58,7 @@ class StandInMask:
     """A causal mask within examples. It is no tensor, so a model that computes with its mask fails visibly."""
 
     def __init__(self, offsets: Tensor | None, window: int | None = None) -> None:
-        """Without `offsets`, each row is one example."""
+        """Without `offsets`, each row is one example. `window` is how many tokens each one sees, with itself."""
         self.offsets = offsets
         self.window = window
 
@@ -197,7 +195,8 @@ def _with_heads_of(query: Tensor, grouped: Tensor) -> Tensor:
 def _examples_of(mask: Tensor | StandInMask | None, rows: int, length: int) -> ExampleBounds | None:
     """Return the examples that a mask separates. All layers get the same mask, which keeps the answer."""
     if isinstance(mask, StandInMask):
-        return None if mask.offsets is None else ExampleBounds(mask.offsets, length, window=mask.window)
+        # A window keeps the dense mask. The first batch, which checks the kernels, may be too short to reach it.
+        return None if mask.offsets is None or mask.window is not None else ExampleBounds(mask.offsets, length)
     if mask is None or torch.compiler.is_compiling():
         return None
     if mask.dtype != torch.bool or mask.shape != (rows, 1, length, length) or is_recording():
@@ -228,8 +227,6 @@ def _kernel_for(examples: ExampleBounds, dtype: torch.dtype, *inputs: Tensor) ->
     if examples.lengths is not None:
         return packed_kernel(device, dtype, shapes)
     is_flash, is_memory_efficient = _fused_choice(device, dtype, shapes)
-    if examples.window is not None:  # the probe has no window, which only NVIDIA's kernel is known to honour
-        return _flash if is_flash and torch.version.hip is None else None
     return _flash if is_flash else _memory_efficient if is_memory_efficient else None
 
 
@@ -297,16 +294,7 @@ def _flash(query: Tensor, key: Tensor, value: Tensor, examples: ExampleBounds, s
     """Its operator is private, and `_check_kernel` guards it. `varlen_attn` takes no grouped heads in torch 2.11."""
     bounds = (examples.offsets, examples.offsets, examples.longest, examples.longest)
     output: Tensor = torch.ops.aten._flash_attention_forward(
-        query,
-        key,
-        value,
-        *bounds,
-        dropout_p=0.0,
-        is_causal=True,
-        return_debug_mask=False,
-        scale=scale,
-        window_size_left=None if examples.window is None else examples.window - 1,
-        window_size_right=None if examples.window is None else 0,
+        query, key, value, *bounds, dropout_p=0.0, is_causal=True, return_debug_mask=False, scale=scale
     )[0]
     return output
 

@@ -164,7 +164,7 @@ def test_new_lengths_rows_and_numbers_of_examples_compile_nothing(traced):
 
 def test_compiled_layers_get_offsets_for_the_fused_kernel_instead_of_a_mask(monkeypatch, traced):
     def fused_kernel(query, key, value, examples, scale):
-        mask = attention.StandInMask(examples.offsets, examples.window).dense(1, len(query))
+        mask = attention.StandInMask(examples.offsets).dense(1, len(query))
         inputs = [each[None].transpose(1, 2) for each in (query, key, value)]
         output = torch.nn.functional.scaled_dot_product_attention(*inputs, mask, scale=scale, enable_gqa=True)
         return output[0].transpose(0, 1).erf().erfinv()  # a mark in the graph
@@ -173,7 +173,7 @@ def test_compiled_layers_get_offsets_for_the_fused_kernel_instead_of_a_mask(monk
     monkeypatch.setattr(attention, "_fused_choice", lambda *_: (True, False))
     peer = Peer([chats(14, 3, 6, 7, 9)], lambda: published_model("gemma4").float()).train()
     assert peer.verdict.startswith("compiled in")
-    assert sum("erfinv" in graph.code for graph in traced) == 2, "with and without the window"
+    assert sum("erfinv" in graph.code for graph in traced) == 1, "layers with a window keep their mask"
     assert_like_plain(peer)
 
 
