@@ -32,7 +32,7 @@ from geo_diloco.models.base_reader import BaseTensor, find_tensors
 from geo_diloco.models.base_weights import BASE_PREFIX, is_large_base, stored_tensors
 from geo_diloco.models.factories import from_factory
 from geo_diloco.models.factories import model_factory as model_factory
-from geo_diloco.models.families import auto_class, freeze
+from geo_diloco.models.families import auto_class, freeze, train_padding_token
 from geo_diloco.models.families import set_balancing_loss as set_balancing_loss
 from geo_diloco.models.frozen import Placement, Streaming, expand_on_use, place_
 from geo_diloco.models.heads import model_class
@@ -440,6 +440,8 @@ def _for_training(model: nn.Module, spec: ModelSpec) -> nn.Module:
     is_undecided = spec.pretrained is not None or "output_router_logits" not in (spec.config or {})
     if is_undecided and spec.architecture is None:
         set_balancing_loss(model, enabled=True)
+    if spec.is_pretraining and not (spec.lora or spec.factory or spec.architecture):
+        train_padding_token(model)
     use_reference_kernels_on_cpu(model)
     return model.to(dtype=torch.float32).train()
 

@@ -7,6 +7,8 @@ from typing import Any
 
 from torch import nn
 
+from geo_diloco.devices.memory import is_placeholder
+
 _GENERATING = ("ForCausalLM", "ForConditionalGeneration", "Model", "Decoder")
 """Class name suffixes of models that may be generative. For a bare `Model`, a test of its attention decides."""
 _EXPERT_COUNTS = ("num_local_experts", "num_experts", "n_routed_experts")
@@ -51,6 +53,21 @@ def freeze(model: nn.Module, names: Sequence[str]) -> None:
     """Freeze the named modules. Raises AttributeError for an unknown name."""
     for name in names:
         model.get_submodule(name).requires_grad_(False)
+
+
+def train_padding_token(model: Any) -> None:
+    """Treat the config's padding token like any other, since the run's text may use its id.
+
+    transformers keeps that embedding at zero. A row that begins with it then gives Gemma gradients that are NaN.
+    """
+    embedding = model.get_input_embeddings()
+    index = getattr(embedding, "padding_idx", None)
+    if index is None or not embedding.weight.requires_grad:
+        return
+    embedding.padding_idx = None
+    rows = embedding.weight.detach()
+    if not (rows.is_meta or is_placeholder(rows) or rows[index].any()):
+        rows[index] = rows[index - 1].flip(0)  # has the family's own scale
 
 
 def set_balancing_loss(model: Any, *, enabled: bool) -> None:

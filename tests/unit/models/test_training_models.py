@@ -13,7 +13,7 @@ from torch import nn
 
 from geo_diloco.errors import ModelError
 from geo_diloco.manifest import EvalSpec, ModelSpec, RunManifest
-from geo_diloco.models.builder import build_model, model_factory, with_config
+from geo_diloco.models.builder import build_model, build_skeleton, model_factory, with_config
 from geo_diloco.models.pretrained import prepare_model
 from geo_diloco.numerics.fragments import named_trainable
 from geo_diloco.planning.recipes.presets import demo_model_config
@@ -222,3 +222,41 @@ def test_a_missing_pretrained_folder_is_named(tmp_path: Path) -> None:
     (tmp_path / "config.json").write_text("{")
     with pytest.raises(ModelError, match="can't read"):
         with_config(ModelSpec(pretrained=str(tmp_path)))
+
+
+GEMMA = {
+    "model_type": "gemma3_text",
+    "vocab_size": 64,
+    "hidden_size": 32,
+    "intermediate_size": 64,
+    "num_hidden_layers": 12,
+    "num_attention_heads": 2,
+    "num_key_value_heads": 1,
+    "head_dim": 16,
+    "pad_token_id": 0,
+    "tie_word_embeddings": False,
+}
+
+
+def test_a_new_model_learns_a_token_that_its_config_calls_padding():
+    """Many tokenizers give id 0 to the token that ends or begins a document."""
+    model = build_model(ModelSpec(config=GEMMA))
+
+    def gradient_norm(first):
+        row = torch.tensor([[first, *range(10, 20)]])
+        model.zero_grad()
+        model(input_ids=row, labels=row).loss.backward()
+        return nn.utils.get_total_norm([each.grad for each in model.parameters()])
+
+    assert gradient_norm(5) / 3 < gradient_norm(0) < 3 * gradient_norm(5)
+    gradient_norm(0)
+    assert model.get_input_embeddings().weight.grad[0].any()
+
+
+def test_a_learner_trains_that_token_only_in_pretraining():
+    def padding_of(**fields):
+        spec = ModelSpec(config=GEMMA, pretrained="base", **fields)
+        return build_skeleton(spec, allocate=True).get_input_embeddings().padding_idx
+
+    assert padding_of(from_scratch=True) is None
+    assert padding_of() == 0
