@@ -66,8 +66,9 @@ def train_padding_token(model: Any) -> None:
         return
     embedding.padding_idx = None
     rows = embedding.weight.detach()
-    if not (rows.is_meta or is_placeholder(rows) or rows[index].any()):
-        rows[index] = rows[index - 1].flip(0)  # has the family's own scale
+    if not is_placeholder(rows):
+        drawn = rows[index - 1].flip(0)  # has the family's own scale
+        rows[index] = rows[index].where(rows[index].any(), drawn)
 
 
 def set_balancing_loss(model: Any, *, enabled: bool) -> None:
