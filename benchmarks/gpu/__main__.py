@@ -45,7 +45,8 @@ SMALL = "product 135M --init='--tokens 2700M'"
 LARGE = "product 1.2B --init='--tokens 25B' --join=--no-resource-check"
 LORA = "product --lora --init='--epochs 30'"
 BRIEF = "product 135M --init='--tokens 2457600' --rows 8 --card-gb 24"
-FLEET = "product 7M --init='--tokens 96M --learners 8'"
+FLEET = "product 7M --init='--tokens 96M --learners 8' --learners 8 --card-gb 12 --join='--threads 2'"
+AT_HOME = "--volunteer --no-when-idle --max-disk 30GB"
 OTHER = "--card-gb 45 --seconds 12"
 PARTS = {
     "135M": Part([{
@@ -78,13 +79,20 @@ PARTS = {
         "experts": f"product experts --init='--tokens 2700M' {OTHER}",
         "long-rows": f"product 135M --init='--tokens 2700M --sequence-length 8192' {OTHER}",
     }]),
+    "setups": Part([{
+        "fsdp": f"{SMALL} --torchrun --join='--parallel fsdp' {OTHER}",
+        "small-card": f"product 1.2B --init='--tokens 25B' --join='{AT_HOME}' --card-gb 8 --warm-steps 1 --seconds 20",
+    }]),
+    "long": Part([{"long-lora": "product --lora --init='--epochs 100' 135M --generate --seconds 300"}]),
     "warm": Part([{"warm-135M": f"{SMALL} --seconds 3"}]),
     "loss": Part([{
         "300-steps": f"{BRIEF} --join=--compile",
         "300-plain-steps": f"{BRIEF} --join=--no-compile",
     }], is_timed=False),
     "fleet": Part([{
-        "eight-learners": f"{FLEET} --learners 8 --card-gb 12 --join='--threads 2'",
+        "eight-learners": FLEET,
+    }, {
+        "eight-slow-learners": f"{FLEET} --step-s 0.1",
     }], megabytes=450, is_timed=False),
     "plans": Part([{"plans": "baselines 7M --length 512 --tokens 96e6"}], megabytes=450, is_timed=False),
     "rehearsal": Part([{

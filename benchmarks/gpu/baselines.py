@@ -84,16 +84,9 @@ def compare_plans(loop: TunedLoop, corpus: Tensor, tokens: float) -> None:
             turns.report({"arms": [asdict(each) | {"loss": round(loss, 4)} for each, loss in losses.items()]})
         return losses[arm]
 
-    alone = Arm(tokens / 2)
-    for arm in (
-        alone,
-        Arm(0.75 * tokens),
-        Arm(tokens / 4),
-        replace(alone, rate=2 * alone.rate),
-        replace(alone, rate=alone.rate / 2),
-    ):
-        loss_of(arm)
     planned = Arm(tokens, learners=8, interval=30, mu=0.59)
+    loss_of(planned)
+    loss_of(replace(planned, interval=100, mu=0.63))
     alternatives = [
         replace(planned, eta=0.9, mu=0.8),  # MuLoCo
         replace(planned, equalizes=True),
@@ -103,6 +96,10 @@ def compare_plans(loop: TunedLoop, corpus: Tensor, tokens: float) -> None:
     for arm in [each for each in alternatives if loss_of(each) < (1 - GAIN_MIN) * loss_of(planned)]:
         loss_of(replace(planned, seed=1))
         loss_of(replace(arm, seed=1))
+    for share in (1 / 4, 1 / 2, 3 / 4):
+        loss_of(Arm(share * tokens))
+    for factor in (2, 1 / 2):
+        loss_of(Arm(tokens / 2, rate=factor * planned.rate))
 
 
 def measure_speed(loop: TunedLoop, corpus: Tensor, seconds: float) -> None:

@@ -22,6 +22,8 @@ import psutil
 from benchmarks.gpu import turns
 
 COMMAND = (sys.executable, "-m", "geo_diloco")
+TORCHRUN = (sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=1")
+PROMPTS = ("import", "def forward(self, states):")
 SETTLING_STEPS = 3
 """The steps at the beginning of a turn that are not timed."""
 Step = dict[str, float]
@@ -53,18 +55,26 @@ class Run:
         data = ["--lora", "--data", "chats.jsonl"] if options.lora else data
         model = f"models/{options.model}{'-base' * options.lora}"
         self._finish("init", manifest, "--model", model, "--device", "cuda", *data, *shlex.split(options.init))
-        if options.rows:
-            manifest.write_text(re.sub(r"(?m)^batch_size = \d+", f"batch_size = {options.rows}", manifest.read_text()))
+        manifest.write_text(self._edited(manifest.read_text()))
         place = ["--run-dir", self._founder, "--port", "0", "--no-resource-check"]
         self._processes.append(self._launch("log", *COMMAND, "start", manifest, *place))
         invite = self._founder / "invite-learner.txt"
         self._wait_until(invite.exists)
         self._joined_at = time.time()
+        python = TORCHRUN if options.torchrun else [sys.executable]
         for index in range(options.learners):
-            watched = [sys.executable, "-m", "benchmarks.gpu.watched", turns.signal_path(f"{index}.steps")]
+            watched = [*python, "-m", "benchmarks.gpu.watched", turns.signal_path(f"{index}.steps")]
             flags = ["--run-dir", self._folder / str(index), "--name", f"learner{index}", *shlex.split(options.join)]
-            words = [*watched, options.card_gb, options.warm_steps, "join", invite, *flags]
+            words = [*watched, options.card_gb, options.warm_steps, options.step_s, "join", invite, *flags]
             self._processes.append(self._launch(f"{index}.log", *words))
+
+    def _edited(self, manifest: str) -> str:
+        if self._options.rows:
+            manifest = re.sub(r"(?m)^batch_size = \d+", f"batch_size = {self._options.rows}", manifest)
+        if self._options.generate:
+            manifest = re.sub(r"(?m)^# prompts = .*", f"prompts = {json.dumps(PROMPTS)}", manifest)
+            manifest = re.sub(r"(?m)^every_seconds = \S+", "every_seconds = 5.0", manifest)
+        return manifest
 
     def measure_speed(self) -> dict[str, object]:
         first = self._options.warm_steps + SETTLING_STEPS
@@ -154,8 +164,11 @@ def main() -> None:
     parser.add_argument("--init", default="", help="further flags of init")
     parser.add_argument("--join", default="", help="further flags of join")
     parser.add_argument("--rows", type=int, help="the sequences of a step, instead of those that init chooses")
+    parser.add_argument("--generate", action="store_true", help="answer prompts, as often as the run allows")
+    parser.add_argument("--torchrun", action="store_true", help="start each learner through torchrun, with one rank")
     parser.add_argument("--learners", type=int, default=1)
     parser.add_argument("--card-gb", type=float, default=1000)
+    parser.add_argument("--step-s", type=float, default=0, help="the least time of a step, as on a slower card")
     parser.add_argument("--warm-steps", type=int, default=3, help="the steps before its turn")
     parser.add_argument("--seconds", type=float, help="how long the speed is measured; otherwise the run is finished")
     options = parser.parse_args()

@@ -1,7 +1,7 @@
-"""`geo-diloco join`, with a line of figures for each step: `watched.py LOG CARD_GB WARM_STEPS ARGUMENTS...`.
+"""`geo-diloco join`, with a line of figures for each step: `watched.py LOG CARD_GB WARM_STEPS STEP_S ARGUMENTS...`.
 
 It waits for its turn after WARM_STEPS steps. Since other jobs hold memory meanwhile, it sees a card of its own, with
-CARD_GB gigabytes.
+CARD_GB gigabytes. A step takes at least STEP_S seconds.
 """
 
 from __future__ import annotations
@@ -63,10 +63,11 @@ class StepLog:
         print(json.dumps({"at": at} | figures), file=self._file, flush=True)
 
 
-def watch(log: StepLog, warm_steps: int) -> None:
+def watch(log: StepLog, warm_steps: int, step_s: float) -> None:
     train, step = builtin.train, Learner.step
     process = psutil.Process()
     waited_s = 0.0
+    stepped_at = 0.0
     profile = ExitStack()
     profiled_steps = 0
 
@@ -85,7 +86,9 @@ def watch(log: StepLog, warm_steps: int) -> None:
         return train(*arguments)
 
     def logged_step(learner: Learner, tokens: int, loss: Any = None) -> bool:
-        began = time.time()
+        nonlocal stepped_at
+        time.sleep(max(0.0, stepped_at + step_s - time.time()))
+        began = stepped_at = time.time()
         should_end = step(learner, tokens, loss)
         figures = {"tokens": tokens, "inside_s": time.time() - began, "waited_s": waited_s}
         figures["host_bytes"] = process.memory_info().rss
@@ -103,9 +106,9 @@ def watch(log: StepLog, warm_steps: int) -> None:
 
 
 if __name__ == "__main__":
-    _, path, card, warm, *words = sys.argv
+    _, path, card, warm, step_s, *words = sys.argv
     sys.argv[1:] = words
     emulate_card(float(card))
     with open(path, "w") as file:
-        watch(StepLog(file), int(warm))
+        watch(StepLog(file), int(warm), float(step_s))
         main()
