@@ -90,6 +90,7 @@ def compare_plans(loop: TunedLoop, corpus: Tensor, tokens: float) -> None:
     alternatives = [
         replace(planned, eta=0.9, mu=0.8),  # MuLoCo
         replace(planned, equalizes=True),
+        replace(planned, equalizes=True, eta=0.9, mu=0.8),
         replace(planned, rate=2 * planned.rate),
         replace(planned, rate=planned.rate / 2),
     ]
