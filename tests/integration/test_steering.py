@@ -137,7 +137,8 @@ def test_a_cooldown_survives_a_failover_and_an_extension_goes_on_from_before_it(
         cooling = peers.status("founder")
         mark = cooling["rules"]["cooldown_from"]["value"]
         budget = cooling["rules"]["tokens"]["value"]
-        assert mark <= budget - 32_000 <= cooling["learners"][0]["tokens"]  # it begins once the snapshot is kept
+        trained = sum(map(len, rows_in(peers.log("learner"))))  # a merge can overtake the report that `status` shows
+        assert mark <= budget - 32_000 <= trained  # it begins once the snapshot is kept
         kept = peers.wait(lambda: SnapshotArchive(founder / "snapshots").kept_for(mark), "the kept snapshot")
         peers.wait(lambda: peers.printed("learner")["rate"] < 0.9 * RATE, "a lower rate")
         peers.stop("founder", signal.SIGKILL)
