@@ -100,7 +100,7 @@ PARTS = {
         "plans-tiny": "baselines tiny --length 64 --tokens 2e4",
         "trl-tiny": "trl_lora tiny --rows 2 --length 64",
         "join-tiny": "product tiny --init='--tokens 100M' --rows 4 --seconds 2",
-        "loss-tiny": "product tiny --init='--tokens 8192' --rows 4",
+        "loss-tiny": "product tiny --init='--tokens 8192' --rows 4 --step-s 0.1 --generate",
     }], megabytes=2),
 }  # fmt: skip
 
